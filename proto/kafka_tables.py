@@ -3,8 +3,6 @@
 `make kafka-tables` fetches the jar and runs this.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import sys

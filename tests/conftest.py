@@ -3,8 +3,6 @@
 With pytest-xdist, every worker process collects all tests. The collection hooks below make that faster.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import signal

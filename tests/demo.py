@@ -7,8 +7,6 @@ again with a fourth bookie, and checks that every message is still there. Finall
 bookie, moves the flights to the archive, and reads them back from there. It exits with 1 if a check fails.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import json

@@ -1,7 +1,5 @@
 """Builds the source archive, the wheel and the Helm chart in dist/, and checks them. It publishes nothing."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

@@ -5,8 +5,6 @@ a rebalance plan, and a replicated namespace. The clusters run in this process, 
 directory. Needs `chromium`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import math

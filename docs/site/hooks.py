@@ -1,7 +1,5 @@
 """MkDocs hooks that build the navigation from `index.md` and add the generated references. `make docs` runs them."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

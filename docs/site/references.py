@@ -1,9 +1,8 @@
 """Generates the site's references of the Python API from the docstrings."""
 
-from __future__ import annotations
-
 import inspect
 import re
+from annotationlib import Format
 from collections.abc import Callable, Iterator
 from functools import partial
 from importlib import import_module
@@ -28,10 +27,10 @@ def docstring(value: object) -> str:
 
 def signature(name: str, function: Callable[..., Any], *, is_blocking: bool) -> str:
     """Returns the definition of a function as a code block. Blocking methods take theirs from the asyncio client."""
-    found = inspect.signature(function)
+    found = inspect.signature(function, annotation_format=Format.STRING)
     found = found.replace(parameters=[one for one in found.parameters.values() if one.name != "self"])
     prefix = "async " if inspect.iscoroutinefunction(function) and not is_blocking else ""
-    shown = re.sub(r"(: |-> )'([^']*)'", r"\1\2", str(found))
+    shown = re.sub(r"(: |-> )'([^']*)'", r"\1\2", str(found)).replace("builtins.", "")
     return f"```python\n{prefix}def {name}{shown}\n```"
 
 

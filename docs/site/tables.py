@@ -3,8 +3,6 @@
 The pages are committed, so that they can be read without building the site. A test fails if one is outdated.
 """
 
-from __future__ import annotations
-
 import inspect
 import re
 import tomllib

@@ -1,7 +1,5 @@
 """A cluster in one process that archives into a folder, with small segments and objects."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Two clusters with separate stores: one that archives a topic, and an empty one."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 

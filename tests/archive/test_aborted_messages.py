@@ -1,7 +1,5 @@
 """An archive holds only committed messages, so none of its readers needs to know about transactions."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Compaction moves old messages to new ledgers, which an earlier metadata backup does not know."""
 
-from __future__ import annotations
-
 import pytest
 from archive.archived_cluster import ArchivedCluster, payloads
 

@@ -1,7 +1,5 @@
 """A metadata backup that is older than uploads and evictions restores all archived messages."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

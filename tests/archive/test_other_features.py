@@ -1,7 +1,5 @@
 """Archives and restores work in a cluster that has used the other features."""
 
-from __future__ import annotations
-
 import sys
 from dataclasses import dataclass
 

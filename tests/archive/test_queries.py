@@ -1,7 +1,5 @@
 """Ad hoc queries read archived messages through the broker."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """`magnetar.archive` reads from the store alone what a reader gets from a broker."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A metadata restore can cut a dead letter topic at an earlier point than the topic in which the messages failed."""
 
-from __future__ import annotations
-
 import pytest
 from archive.archived_cluster import ArchivedCluster, payloads
 

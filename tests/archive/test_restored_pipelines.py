@@ -1,7 +1,5 @@
 """A metadata restore can cut a pipeline's topics at different points. No later row or result is dropped silently."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

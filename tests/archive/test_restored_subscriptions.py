@@ -1,7 +1,5 @@
 """A consumer that reconnects creates its subscription again only if a restore may have lost it."""
 
-from __future__ import annotations
-
 import pytest
 from archive.archived_cluster import ArchivedCluster
 

@@ -1,7 +1,5 @@
 """A topic is restored from its archive alone, completely or not at all."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 

@@ -1,7 +1,5 @@
 """A verification finds every missing or damaged object, and gives up only the messages that have no intact copy."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """What a broker knows of tokens while the metadata store is behind, or away."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import tracemalloc

@@ -1,7 +1,5 @@
 """Who has which right, by the grants that exist."""
 
-from __future__ import annotations
-
 import pytest
 
 from magnetar.auth.grants import (

@@ -3,8 +3,6 @@
 Arguments: directory, ledgers (each a chain of adds one after the other), adds a ledger. Run by tests.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

@@ -1,7 +1,5 @@
 """Fixtures for the tests of a bookie: a ledger's writer, bookies with stores in memory, a disk that can be held."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A process with one bookie that serves gRPC until it is killed. Arguments: directory, port. Run by tests."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

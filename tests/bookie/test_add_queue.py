@@ -1,7 +1,5 @@
 """Many ledger writers that share one queue, with real bookies on loopback."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator, Sequence

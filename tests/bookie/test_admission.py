@@ -1,7 +1,5 @@
 """The decisions of a bookie as tables: the state of the ledger, the conditions, the item, the verdict."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

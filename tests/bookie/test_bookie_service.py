@@ -1,7 +1,5 @@
 """The real service on loopback, called by the real client and by clients that violate the protocol."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import signal

@@ -1,7 +1,5 @@
 """Small groups are committed on the event loop, while the disk is fast: nothing else may notice it."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading

@@ -1,7 +1,5 @@
 """Futures that complete late instead of never, and are not kept longer than their callers need them."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import weakref

@@ -1,7 +1,5 @@
 """An answered add is fsynced: tested by killing a process that adds, and by its system calls."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import shutil

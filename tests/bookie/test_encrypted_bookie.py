@@ -1,7 +1,5 @@
 """A bookie by TLS: for servers of its cluster, each as far as its role allows."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

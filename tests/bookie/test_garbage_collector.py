@@ -1,7 +1,5 @@
 """Which ledgers the collector deletes, and above all which it keeps."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The queue: answered adds are durable, and no add is stored between a fence and the read after it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """A bookie stays within its memory limit, however fast entries arrive."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -1,7 +1,5 @@
 """Finding the topics of deleted ledgers must not keep the copy of the metadata from storing changes."""
 
-from __future__ import annotations
-
 from magnetar.bookie.deleted import origins
 from magnetar.bookie.deleted.origins import Origins
 from magnetar.bookie.metadata_copy.versions import Record, Update, next_values

@@ -1,7 +1,5 @@
 """A bookie on RocksDB frees the space of deleted ledgers, and changes its layout only when the feature level allows."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """What a broker and its clients show to others contains no token and no private key."""
 
-from __future__ import annotations
-
 import time
 import traceback
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """What programs of the first release meet in a topic that was split: its client runs from the repository's history."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """The schema registry: its records, who may do what, and its answers to bad requests."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import hashlib

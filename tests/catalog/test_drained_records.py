@@ -1,7 +1,5 @@
 """What a broker knows of subscriptions in sealed shards."""
 
-from __future__ import annotations
-
 from magnetar.catalog.drained_records import RETIRED_KEPT, FollowedSubscription, StoredDrained
 from magnetar.metadata.model.records import Drained, LayoutShard, ShardState
 

@@ -1,7 +1,5 @@
 """Slots divided into shards."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

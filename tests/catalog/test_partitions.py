@@ -1,7 +1,5 @@
 """Shards that Kafka clients know as partitions."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Which policy applies to a topic, field by field."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A topic's record tells its retired shards from those of another cluster."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

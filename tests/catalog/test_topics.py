@@ -1,7 +1,5 @@
 """Topics, subscriptions and producers in the metadata store."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A change that succeeds is stored, even if the metadata store first returns an older record."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from datetime import timedelta

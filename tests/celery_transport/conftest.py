@@ -1,7 +1,5 @@
 """One standalone server for each test module, and a namespace for each test."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

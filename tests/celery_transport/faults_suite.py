@@ -1,7 +1,5 @@
 """Celery's workers under faults, with many delayed tasks, and in large numbers: `make suite NAME=celery`."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

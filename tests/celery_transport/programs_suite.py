@@ -3,8 +3,6 @@
 The programs are installed into environments of their own, together with Magnetar but without its dependencies.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

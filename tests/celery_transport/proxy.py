@@ -1,7 +1,5 @@
 """A TCP proxy in front of a gateway, which a test can make fail."""
 
-from __future__ import annotations
-
 import re
 import select
 import socket

@@ -1,7 +1,5 @@
 """The transport as kombu uses it, in this process."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import threading

@@ -1,7 +1,5 @@
 """A subscription's pause and limits hold for Celery's workers."""
 
-from __future__ import annotations
-
 import time
 
 from celery_transport.world import World

@@ -1,7 +1,5 @@
 """The transport in a cluster that has been upgraded, but whose feature level has not been raised."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Senders during and after outages, and blocks that send tasks together."""
 
-from __future__ import annotations
-
 import contextvars
 import itertools
 import json

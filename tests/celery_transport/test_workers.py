@@ -1,7 +1,5 @@
 """Celery's own workers, with each pool."""
 
-from __future__ import annotations
-
 import threading
 import time
 

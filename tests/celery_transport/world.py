@@ -1,7 +1,5 @@
 """Real Celery workers in processes of their own, and an app that sends them tasks."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

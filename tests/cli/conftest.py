@@ -4,8 +4,6 @@
 this process, on real descriptors.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -1,7 +1,5 @@
 """Every verb of `magnetar bench` against one real standalone, and their parts."""
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import json

@@ -1,7 +1,5 @@
 """Every verb as a user types it, against one real standalone."""
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

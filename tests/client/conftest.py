@@ -1,7 +1,5 @@
 """Fixtures of the client's tests: a scripted cluster of real gRPC servers, and a client of it."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """What users import: all of it named, typed, documented, and nothing that does not exist yet."""
 
-from __future__ import annotations
-
 import inspect
 import os
 import pickle

@@ -1,7 +1,5 @@
 """Ids, times, keys and positions as users meet them."""
 
-from __future__ import annotations
-
 import copy
 import json
 import pickle

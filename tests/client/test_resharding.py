@@ -1,7 +1,5 @@
 """Shards that a user splits and merges: each request is carried out once."""
 
-from __future__ import annotations
-
 import pytest
 
 from magnetar.client import Client, CutPart, InvalidArgument

@@ -1,7 +1,5 @@
 """The blocking client: the same things, from ordinary threads."""
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import os

@@ -1,7 +1,5 @@
 """What applications test with: a server of their own."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -11,8 +11,6 @@ Clients repair this without a word to their users, so what they know is taken fr
 | ancestors | the client lost an older shard for too long, and so waits for it in those that continue it |
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Any

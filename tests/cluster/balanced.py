@@ -1,7 +1,5 @@
 """A cluster with TLS and tokens behind HAProxy, and a host for clients outside the cluster. Needs root."""
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Iterator
 from contextlib import closing, contextmanager

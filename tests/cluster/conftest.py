@@ -3,8 +3,6 @@
 What is pure here runs with all other tests. A failed test shows the last lines that each process wrote.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

@@ -4,8 +4,6 @@ Bookies verify the entries that they store and answer their headers, which hold 
 entries.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """An operator who splits and merges at random, and what is left of its cuts in a cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

@@ -1,7 +1,5 @@
 """Small disks of their own for bookies, and what fills them up. Needs root."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Iterator

@@ -5,8 +5,6 @@ and mounts the file systems again. It models neither torn sectors nor a drive th
 hide a loss, so no bookie may find its store incomplete either.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -5,8 +5,6 @@
 A test writes the name of a step into the file ORDER. The first broker to reach this step removes the file, and dies.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

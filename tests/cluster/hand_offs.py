@@ -1,7 +1,5 @@
 """What tests of hand-offs ask a cluster for."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress

@@ -5,8 +5,6 @@ tests that are marked `together`, servers are forked instead, which saves their 
 when it is started again. What it writes goes into files, which the report of a failed test quotes.
 """
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

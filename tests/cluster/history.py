@@ -34,8 +34,6 @@ Rules of the judgement:
 6. At the end everything is acknowledged, and the broker says the same.
 """
 
-from __future__ import annotations
-
 import json
 from array import array
 from bisect import bisect_left

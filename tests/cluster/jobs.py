@@ -3,8 +3,6 @@
 `python jobs.py CONFIG` notes in a file what it does with each job. A line is written at once: it survives a kill.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -3,8 +3,6 @@
 No fault of a broker redelivers: a group goes on at its positions, and has no rebalance when its coordinator changes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 

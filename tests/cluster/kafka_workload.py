@@ -5,8 +5,6 @@ partition is named by its shard. What users would see as an error ends the proce
 repeat by themselves do not.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import re

@@ -1,7 +1,5 @@
 """A load on a cluster, from its start to the judgement of what its clients saw."""
 
-from __future__ import annotations
-
 import gc
 import json
 import signal

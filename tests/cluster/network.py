@@ -4,8 +4,6 @@ A cut is a wrong hardware address in a host's neighbour table: what it sends to 
 a broken switch.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Iterator, Sequence

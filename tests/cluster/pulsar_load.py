@@ -7,8 +7,6 @@ prints `confirmed NUMBER`, `failed NUMBER REASON`, `received NUMBER SUBSCRIPTION
 Deduplication is off by default, so a message may arrive twice. Only its first arrival must be in the order of its key.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What tests of rebalancing do with a cluster: fill it, let a bookie join, look at disks, follow operations."""
 
-from __future__ import annotations
-
 import random
 import subprocess
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Messages that are stored before a test begins, so that the bookies are not empty, and read again at its end."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from random import Random

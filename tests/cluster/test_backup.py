@@ -1,7 +1,5 @@
 """The metadata store is lost under load and restored: what the backup knows is read in order, nothing is deleted."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from collections.abc import Iterator

@@ -2,8 +2,6 @@
 under the name that Services give it. A pod that is replaced comes back at another address. Needs root.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -2,8 +2,6 @@
 its own under its own name, with its volume where the file mounts it. Needs root.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

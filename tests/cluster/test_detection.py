@@ -1,7 +1,5 @@
 """Failure detection with real processes, during and after a rolling upgrade from the last release without it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A plain cluster under load gets TLS on all links, and then enforces grants, as docs/security/enable-tls.md says."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Callable, Iterator
 from pathlib import Path

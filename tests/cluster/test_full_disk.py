@@ -1,7 +1,5 @@
 """A bookie on a small disk of its own that fills up: read-only, and back by itself when there is room. Needs root."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

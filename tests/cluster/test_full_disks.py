@@ -1,7 +1,5 @@
 """All bookies have full disks, so nothing can be stored: clients wait, and go on by themselves when there is room."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 

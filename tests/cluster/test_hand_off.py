@@ -1,7 +1,5 @@
 """Brokers are restarted one after the other, drained and moved from under full load: clients see no error."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """The judge of histories finds every anomaly it is there for, in histories made by hand, and nothing in a good one."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any

@@ -4,8 +4,6 @@ Without FULL_SIZE it lasts five minutes. Messages are judged as they arrive, bec
 not fit into memory. The first broker is never killed, so its memory shows what all the cuts have left.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from array import array

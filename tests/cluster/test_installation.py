@@ -1,7 +1,5 @@
 """The manual's commands that install Magnetar: from this repository's last commit, into new environments."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

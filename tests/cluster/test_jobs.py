@@ -3,8 +3,6 @@
 make cluster-test ONLY='tests/cluster/test_jobs.py -m long'      # 100,000 jobs, 8 workers
 """
 
-from __future__ import annotations
-
 import signal
 import time
 from collections import defaultdict

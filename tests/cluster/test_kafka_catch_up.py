@@ -1,7 +1,5 @@
 """Kafka consumers that start at the beginning of a topic, many at once, whose messages are on bookies only."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from random import Random

@@ -2,8 +2,6 @@
 committed offset goes back, no producer loses its epoch, no group has a rebalance, and no client tells of an error.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterator

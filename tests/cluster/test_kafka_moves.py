@@ -4,8 +4,6 @@ Both clients pause for equally long, and the one of Kafka learns only that the p
 some clients never come back.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from bisect import bisect_left

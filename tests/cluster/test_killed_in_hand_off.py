@@ -4,8 +4,6 @@ Each round draws another moment, while all shards of the topic go from one broke
 printed tells how many had arrived by then: the others were in every phase of it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Iterator, Sequence

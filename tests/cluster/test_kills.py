@@ -1,7 +1,5 @@
 """SIGKILL to each part of a cluster under full load, and to all of it at once: nothing lost or twice, all in order."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -4,8 +4,6 @@ Nodes, DNS and cert-manager are stand-ins in `kubernetes/`. Pods run this checko
 with `docker` are left to `test_packaging.py`. Needs root.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Messages of 64 MiB in a cluster of processes: many producers at once, a rebalance and a repair."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

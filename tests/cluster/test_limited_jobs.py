@@ -3,8 +3,6 @@
 make cluster-test ONLY=tests/cluster/test_limited_jobs.py
 """
 
-from __future__ import annotations
-
 import signal
 import sys
 import time

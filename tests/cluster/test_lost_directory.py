@@ -1,7 +1,5 @@
 """A bookie whose directory was wiped: it refuses to start, says what helps, and comes back empty and in limbo."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """A cluster with 2,000 active topics and light traffic loses and reorders nothing when its servers restart."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -1,7 +1,5 @@
 """More bookies make small messages no dearer, relieve saturated disks, and take over from slow ones."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

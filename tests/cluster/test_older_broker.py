@@ -1,7 +1,5 @@
 """A broker of the first release, which knows no grants, joins a cluster that enforces them."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 Each script runs in its own network namespace, so that the ports in the manual are free. Needs root.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -3,8 +3,6 @@
 The load comes from librdkafka, with one message in each batch, because Python clients would run out of CPU time first.
 """
 
-from __future__ import annotations
-
 import statistics
 import time
 from collections import Counter

@@ -4,8 +4,6 @@ Needs root, and Debian's `debootstrap`, `systemd-container`, `docker.io` and `do
 beyond its own. A minimal Debian is the host for systemd, and stands in for the image that the Dockerfile starts from.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

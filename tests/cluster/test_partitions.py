@@ -1,7 +1,5 @@
 """Brokers cut from the metadata server or from bookies, each process a host of its own. Needs root and `ip`."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import closing

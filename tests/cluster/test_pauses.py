@@ -1,7 +1,5 @@
 """Processes that are stopped for 30 s and then go on as if nothing had happened (SIGSTOP, a frozen machine)."""
 
-from __future__ import annotations
-
 import signal
 import statistics
 import subprocess

@@ -1,7 +1,5 @@
 """Pulsar's Python client survives one round of kills. `make suite NAME=pulsar-clients` has more rounds and clients."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from contextlib import closing

@@ -1,7 +1,5 @@
 """An empty bookie joins three filled ones: moved, throttled, interrupted, taken back, while clients notice nothing."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 import pytest

@@ -1,7 +1,5 @@
 """Programs that were written for the first release run unchanged: they come from the repository's history."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

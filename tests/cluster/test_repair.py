@@ -1,7 +1,5 @@
 """Storage that heals and moves under load: lost bookies, drained ones, and faults in the middle of either."""
 
-from __future__ import annotations
-
 import shutil
 import threading
 import time

@@ -3,8 +3,6 @@
 A process that was paused has been replaced when it goes on, and finishes its write beside the one of the new process.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import json

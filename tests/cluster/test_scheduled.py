@@ -3,8 +3,6 @@
 make suite NAME=full-size ONLY=tests/cluster/test_scheduled.py      # 1,000,000 messages in an hour
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from array import array

@@ -3,8 +3,6 @@
 Three kinds of subscriptions read along. No call of a client may fail, nor a request to split or merge.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable, Iterator

@@ -3,8 +3,6 @@
 Clients of both versions publish and consume at the same time, so that each pair of versions meets.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing

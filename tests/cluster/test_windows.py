@@ -3,8 +3,6 @@
 make cluster-test ONLY='tests/cluster/test_windows.py -k year'      # 336,776 flights, 100 kills
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

@@ -8,8 +8,6 @@ Producers are closed loops: each keeps a window of messages under way, and is as
 configuration allows.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import signal

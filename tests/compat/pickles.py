@@ -4,8 +4,6 @@
 object from standard input and prints the descriptions of what it loaded.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import pickle

@@ -8,8 +8,6 @@ Fields:
     modules: For each exported class and function, the module that defines it.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import importlib
 import inspect

@@ -4,8 +4,6 @@ To record an archive, run `python tests/compat/shop_pipelines.py ARCHIVE` as roo
 release and its `tests` folder in PYTHONPATH.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

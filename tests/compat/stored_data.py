@@ -1,7 +1,5 @@
 """Opens the data directories that released commits stored."""
 
-from __future__ import annotations
-
 import sys
 import tarfile
 

@@ -1,7 +1,5 @@
 """The data that commit 2e9089d6 stored opens whole. `tests/data/README.md` describes the archive."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """The data that commit 8398162 stored opens whole. `tests/data/README.md` describes the archive."""
 
-from __future__ import annotations
-
 import tarfile
 from collections import defaultdict
 from collections.abc import Iterator

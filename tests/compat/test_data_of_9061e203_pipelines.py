@@ -1,7 +1,5 @@
 """Pipelines continue from the state and the tables that commit 9061e203 wrote. See `shop_pipelines.py`."""
 
-from __future__ import annotations
-
 import json
 import tarfile
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """The data that commit 93672703 stored opens whole. `tests/data/README.md` describes the archive."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

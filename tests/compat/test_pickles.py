@@ -1,7 +1,5 @@
 """Pickles load in both directions, because the workers of one application are not all upgraded at the same moment."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Everything that a released commit offered to programs is still there. `public_api.py` recorded it."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The run of a release's tests against the working tree (`released/run.py`) notices what it has to notice."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

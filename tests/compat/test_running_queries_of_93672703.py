@@ -1,7 +1,5 @@
 """Running queries continue from the state that commit 93672703 computed. That commit runs this file as a program."""
 
-from __future__ import annotations
-
 import os
 import pickle
 import random

@@ -1,7 +1,5 @@
 """A console whose pages are asked for without a socket, and the cluster that it shows."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 import httpx

@@ -1,7 +1,5 @@
 """The console in Chromium: what only a browser does. Skipped where there is none."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shlex

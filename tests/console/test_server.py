@@ -1,7 +1,5 @@
 """The web server: where it listens, and how it ends."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import AsyncIterator

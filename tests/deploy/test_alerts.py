@@ -1,7 +1,5 @@
 """Each alert fires when what it names has happened, and none does in a cluster that is well."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

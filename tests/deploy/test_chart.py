@@ -3,8 +3,6 @@
 `make deploy-check` lints the chart and validates all of its manifests.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 import shutil

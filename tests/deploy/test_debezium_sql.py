@@ -3,8 +3,6 @@
 These tests read the notices from a slot. tests/kafka/clients/test_debezium.py runs the same with Debezium.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from concurrent.futures import ThreadPoolExecutor

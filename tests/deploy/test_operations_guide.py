@@ -1,7 +1,5 @@
 """What the operators' pages name exists: verbs, options, settings and metrics. (`tests/cluster` runs its commands.)"""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

@@ -3,8 +3,6 @@
 The commands of the three supervisors run as ordinary processes, with the paths and ports of the test.
 """
 
-from __future__ import annotations
-
 import base64
 import configparser
 import json

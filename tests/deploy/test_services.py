@@ -1,7 +1,5 @@
 """Compose file, units and image name ports, paths and settings as the roles have them."""
 
-from __future__ import annotations
-
 import configparser
 import itertools
 import re

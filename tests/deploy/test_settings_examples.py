@@ -1,7 +1,5 @@
 """The example settings name every key, with the default where they say so, and the real loader takes them."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from pathlib import Path

@@ -4,8 +4,6 @@ Each runbook section runs in a new shell. It therefore fails if it uses a shell 
 another section defined.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 

@@ -3,8 +3,6 @@
 The server beside a page comes from the checkout, as it would run on another host.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

@@ -9,8 +9,6 @@ A Python block that connects, or is saved as a file, is a program. Any other is 
 page: it takes the place of that program's `...`.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

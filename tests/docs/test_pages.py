@@ -1,7 +1,5 @@
 """Rules for the text of the manual."""
 
-from __future__ import annotations
-
 import re
 import runpy
 

@@ -1,7 +1,5 @@
 """The drills, which `tests/cluster/test_operations.py` runs, reach every command of the runbooks."""
 
-from __future__ import annotations
-
 from docs.drills import scripts
 from docs.manual import RUN_ELSEWHERE, blocks_of
 

@@ -1,7 +1,5 @@
 """The client library against a real `magnetar standalone` in a process of its own, which is also killed."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import signal

@@ -1,7 +1,5 @@
 """Brokers whose clocks are wrong by an hour, and clients of another time."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack

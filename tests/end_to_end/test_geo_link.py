@@ -1,7 +1,5 @@
 """Two secure servers replicate in both directions over a slow link, while shards change and servers are killed."""
 
-from __future__ import annotations
-
 import sys
 from argparse import Namespace
 from pathlib import Path

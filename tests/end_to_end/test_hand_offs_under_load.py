@@ -1,7 +1,5 @@
 """Shards of a busy topic are handed to and fro between two brokers: clients notice nothing."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import AsyncExitStack
 from pathlib import Path

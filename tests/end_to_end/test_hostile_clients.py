@@ -1,7 +1,5 @@
 """Hostile clients against a real standalone: it stays up, serves the others, and reveals nothing of its internals."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

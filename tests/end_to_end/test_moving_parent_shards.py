@@ -1,7 +1,5 @@
 """A sealed shard moves to another broker while a stream's consumer already works on the shard that replaced it."""
 
-from __future__ import annotations
-
 from contextlib import AsyncExitStack
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Each role listens on the ports that its settings name, and on no other."""
 
-from __future__ import annotations
-
 import json
 import re
 import signal

@@ -1,7 +1,5 @@
 """`magnetar cluster restore --from-bookies`, with real processes."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """A cluster as it is meant to run, each role a process: it serves, and each role stops in order under load."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """A standalone that is killed again and again while producers and consumers live on: what was answered is true."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections import defaultdict

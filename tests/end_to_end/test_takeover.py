@@ -1,7 +1,5 @@
 """The owners of a busy topic go, in a cluster of real processes: stopped for a while, killed, asked to stop."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import time

@@ -1,7 +1,5 @@
 """The real `taskiq worker` with `MagnetarBroker`: it loses no task when it is stopped or killed."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

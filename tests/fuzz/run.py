@@ -4,8 +4,6 @@ The run fails if the decoder raises an undocumented error, takes too long for on
 input is then saved in `tests/fuzz/inputs/`, where `test_targets.py` replays it.
 """
 
-from __future__ import annotations
-
 import sys
 import tempfile
 from pathlib import Path

@@ -4,8 +4,6 @@ A target returns normally if the decoder accepts the bytes or raises its documen
 checksums first, because the fuzzer could otherwise never get past them.
 """
 
-from __future__ import annotations
-
 import struct
 import zlib
 from array import array

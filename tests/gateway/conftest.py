@@ -1,7 +1,5 @@
 """One standalone server for each test module, and gateways in each test's event loop."""
 
-from __future__ import annotations
-
 import logging
 import re
 from contextlib import AsyncExitStack

@@ -3,8 +3,6 @@
 Restarts do not appear here, because they change nothing.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, field
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """A subscription's pause and limits hold for the gateway's callers."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

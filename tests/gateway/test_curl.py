@@ -1,7 +1,5 @@
 """The manual's example for curl."""
 
-from __future__ import annotations
-
 import shutil
 
 import pytest

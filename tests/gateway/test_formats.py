@@ -1,7 +1,5 @@
 """Request bodies, queries, receipts and positions, and one message through a gateway in front of a real broker."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """The gRPC API over real connections, in front of a standalone server."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from types import SimpleNamespace

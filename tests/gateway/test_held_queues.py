@@ -1,7 +1,5 @@
 """Queues in a cluster whose feature level does not allow leases, where a gateway holds what it delivers."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

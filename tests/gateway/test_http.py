@@ -1,7 +1,5 @@
 """The HTTP API over real connections, in front of a standalone server."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socket

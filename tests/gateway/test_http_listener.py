@@ -1,7 +1,5 @@
 """How the HTTP listener accepts connections."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """A repeated request with an idempotency key stores nothing, and a request can delay its messages."""
 
-from __future__ import annotations
-
 import json
 
 import grpc

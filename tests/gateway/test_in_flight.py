@@ -1,7 +1,5 @@
 """When the messages of a `Subscribe` call time out, and which deliveries count. Also the form of receipts."""
 
-from __future__ import annotations
-
 import pytest
 
 from magnetar.client import MessageId

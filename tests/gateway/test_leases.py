@@ -1,7 +1,5 @@
 """Leases, receipts and key order in the situations that the histories of `test_queue_contract.py` do not reach."""
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 

@@ -1,7 +1,5 @@
 """Binary properties and original ids reach the caller through every way of receiving a message."""
 
-from __future__ import annotations
-
 import base64
 import json
 

@@ -1,7 +1,5 @@
 """When the pool closes an object that requests share."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager
 

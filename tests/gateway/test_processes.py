@@ -1,7 +1,5 @@
 """`magnetar gateway` and the gateway of `magnetar standalone`, as processes: ports, tokens, TLS and failures."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

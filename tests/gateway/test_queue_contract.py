@@ -3,8 +3,6 @@
 QUEUE_SEEDS=20 runs more histories. Odd seeds use key order.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -1,7 +1,5 @@
 """Creating, counting and purging queues, releasing messages, requested dead letters, and acknowledgements in a pull."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import nullcontext
 from datetime import timedelta

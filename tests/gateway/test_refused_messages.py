@@ -1,7 +1,5 @@
 """An error tells the truth about what was stored, in Python, over HTTP and over gRPC."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

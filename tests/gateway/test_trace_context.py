@@ -1,7 +1,5 @@
 """A trace continues through the gateway, from its callers to Python handlers and back."""
 
-from __future__ import annotations
-
 import pytest
 from opentelemetry import propagate, trace
 

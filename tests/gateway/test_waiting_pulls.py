@@ -1,7 +1,5 @@
 """Many callers that wait for the messages of one queue."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Reports and the origin index, compared with sets of messages while both clusters split and merge."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass, field
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """A cancelled message is published in neither cluster, and any other scheduled message is published once."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """`magnetar geo` against two clusters. The tutorial's test runs the usual path with real processes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

@@ -1,7 +1,5 @@
 """The pause and the limits of a replicated subscription hold at whichever cluster is the primary."""
 
-from __future__ import annotations
-
 import pytest
 
 from magnetar.client import NotPrimary, OrderRefused

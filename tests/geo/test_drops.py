@@ -1,7 +1,5 @@
 """The TTL and the quota in a replicated topic: only the primary drops, and the peer gets all that it stores."""
 
-from __future__ import annotations
-
 import pytest
 
 from magnetar.client import EARLIEST, OrderRefused

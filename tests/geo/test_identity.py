@@ -1,7 +1,5 @@
 """Every copy of a message keeps the id that its producer received."""
 
-from __future__ import annotations
-
 import pickle
 import shutil
 from datetime import UTC, datetime

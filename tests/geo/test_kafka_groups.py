@@ -1,7 +1,5 @@
 """Kafka groups continue at the other cluster without skipping a message, although the offsets differ there."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress

@@ -1,7 +1,5 @@
 """Messages travel between two clusters: once, in key order, and through faults, splits and merges on both sides."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import replace

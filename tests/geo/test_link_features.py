@@ -1,7 +1,5 @@
 """The link together with retention, quotas, archives, transactions, compaction, exclusive topics and Kafka clients."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

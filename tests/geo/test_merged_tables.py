@@ -1,7 +1,5 @@
 """A compacted topic is replicated again: the clusters end with the same table, or the topic is stopped."""
 
-from __future__ import annotations
-
 import pytest
 
 from magnetar.broker.geo.links import merged_keys

@@ -1,7 +1,5 @@
 """Calls between two clusters: who is admitted, and how a cluster learns of a newer term."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Replicated batches, pieces and frontiers, compared with simple references for generated inputs."""
 
-from __future__ import annotations
-
 import random
 from array import array
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """The policy values that choose which topics and subscriptions are replicated."""
 
-from __future__ import annotations
-
 import pytest
 
 from magnetar.client import InvalidArgument

@@ -1,7 +1,5 @@
 """Which producers each cluster accepts, and what happens to open producers when the role changes."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Two clusters are upgraded one after the other, so this version replicates to and from the released one."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """What one round of a link contains, and which shards of the peer receive it."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """A cluster that starts from a snapshot is recognized if its peer knows of anything that the snapshot lacks."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 

@@ -1,7 +1,5 @@
 """`geo status`, `cluster health` and the console show what a cluster has not sent, and never zero for unknown."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import replace

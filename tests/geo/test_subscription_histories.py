@@ -1,7 +1,5 @@
 """Generated histories of two real clusters, compared with the set of messages that consumers have acknowledged."""
 
-from __future__ import annotations
-
 import os
 import random
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Scheduled messages, dead letters and pipelines in a replicated namespace."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The exchange of subscription records, with generated changes, failovers, and lost and late requests."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Replicated subscriptions: the standby acknowledges what the primary has acknowledged, and nothing else."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from dataclasses import replace

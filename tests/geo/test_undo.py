@@ -1,7 +1,5 @@
 """A replicated topic is restored outside its namespace, and an erasure names the peer."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import UTC, datetime
 

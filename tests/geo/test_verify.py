@@ -1,7 +1,5 @@
 """`geo verify` finds a planted difference of each kind, and none where two correct copies merely look different."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """The REST API of the schema registry over real connections, with Confluent's status and error codes."""
 
-from __future__ import annotations
-
 import asyncio
 import http.client
 import json

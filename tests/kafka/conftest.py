@@ -1,7 +1,5 @@
 """Fixtures of the broker's tests, and a broker with a port for Kafka clients."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING
 

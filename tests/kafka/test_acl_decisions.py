@@ -1,7 +1,5 @@
 """What the stored ACLs allow. `clients/test_acl_differential.py` compares such decisions with Kafka's."""
 
-from __future__ import annotations
-
 from contextlib import AsyncExitStack
 from dataclasses import replace
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Changes through each of a broker's ports are stored and audited, even if the metadata store misbehaves."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

@@ -1,7 +1,5 @@
 """Kafka's clients and native ones in one topic: each reads what the others have published."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import product
 

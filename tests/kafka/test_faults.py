@@ -1,7 +1,5 @@
 """Connections that break and shards that move, under real producers: each record is stored once and in order."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Native consumers of topics in which Kafka clients publish."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import pytest

@@ -1,8 +1,6 @@
 """Two programs with rights on different topics, and on all subscriptions of these: what each can do with the other's
 consumer groups, and what it can still do when it loses a right."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from datetime import timedelta

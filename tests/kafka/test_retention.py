@@ -1,7 +1,5 @@
 """How long messages are kept for Kafka clients, as their administrators say."""
 
-from __future__ import annotations
-
 import asyncio
 
 from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, NewTopic, ResourceType

@@ -1,7 +1,5 @@
 """What Confluent's schema registry does: its servers elect a leader as a group, and keep their schemas in a topic."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

@@ -1,7 +1,5 @@
 """Kafka clients that authenticate with tokens of the cluster, through TLS and without."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A table in the log of a shard: it survives its owner, and its log does not grow with the number of changes."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

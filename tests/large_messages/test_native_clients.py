@@ -1,7 +1,5 @@
 """The policy `max_message_bytes`, as the Python client meets it."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

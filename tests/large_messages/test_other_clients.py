@@ -1,7 +1,5 @@
 """Large messages with Kafka's and Pulsar's clients, the gateway, Celery, the command line, pipelines and 0.4.0."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

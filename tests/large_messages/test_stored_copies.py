@@ -1,7 +1,5 @@
 """Everything that copies or rewrites stored messages takes large ones."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

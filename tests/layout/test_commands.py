@@ -1,7 +1,5 @@
 """Every command is documented, can be tried without effect, and speaks JSON: the command tree is walked."""
 
-from __future__ import annotations
-
 import re
 import resource
 import subprocess

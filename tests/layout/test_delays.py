@@ -1,7 +1,5 @@
 """The delays of `make test-delayed` depend on private names of gRPC and asyncio: they must still take effect."""
 
-from __future__ import annotations
-
 import asyncio
 
 import grpc.aio

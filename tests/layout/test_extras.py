@@ -1,7 +1,5 @@
 """Each extra has all that its first use needs, and stays small: it is used where nothing else can be imported."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """FAULTS.md and TROUBLES.md name only tests that exist, and the first one names every case."""
 
-from __future__ import annotations
-
 import ast
 import re
 from functools import cache

@@ -1,7 +1,5 @@
 """The folder tree is the architecture: these tests keep it so."""
 
-from __future__ import annotations
-
 import ast
 import re
 import subprocess

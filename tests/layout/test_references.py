@@ -1,7 +1,5 @@
 """What the manual names exists: pages, headings, files, recipes, verbs and options."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

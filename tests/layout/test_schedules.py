@@ -1,7 +1,5 @@
 """Every long suite runs in a workflow."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

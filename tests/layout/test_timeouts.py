@@ -1,7 +1,5 @@
 """A test that takes too long ends."""
 
-from __future__ import annotations
-
 import signal
 
 

@@ -4,8 +4,6 @@ This order must be impossible: b1 has begun an fsync; the old writer's add is qu
 and is answered PROVABLY_NOT; then the add is written and acknowledged.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from magnetar.ledger.transport.bookie_rpc import AddGroup, AddStatus, EntryOutcome, ReadGroup

@@ -1,7 +1,5 @@
 """The ledger layer on real bookies in this process: writing, losing, recovering and reading ledgers."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator, Callable

@@ -5,8 +5,6 @@ ack quorum; nothing is confirmed beyond its end. At the end of every history, wh
 finishes.
 """
 
-from __future__ import annotations
-
 import hypothesis.strategies as st
 import pytest
 from hypothesis import HealthCheck, settings

@@ -4,8 +4,6 @@
 confirmed beyond its end. When all bookies answer again, a recovery finishes. The same seed produces the same history.
 """
 
-from __future__ import annotations
-
 import inspect
 import random
 import sys

@@ -1,7 +1,5 @@
 """Entries of a ledger whose record comes from a backup, while the bookie that has them goes away."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

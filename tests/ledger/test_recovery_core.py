@@ -1,7 +1,5 @@
 """Recovery, event by event: its requests, which answers count, and when it is undecided."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterator
 from dataclasses import replace

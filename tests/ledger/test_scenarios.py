@@ -3,8 +3,6 @@
 REWRITE_SCENARIOS=1 writes the actual events into the files instead of comparing them: check the difference.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

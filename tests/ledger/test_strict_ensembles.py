@@ -1,7 +1,5 @@
 """Ensembles with a rack limit, compared with a search through all combinations of bookies."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Iterable

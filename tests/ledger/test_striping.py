@@ -1,7 +1,5 @@
 """Every write set of a striped ensemble spans as many racks and hosts as an exhaustive search finds."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 from itertools import permutations

@@ -1,7 +1,5 @@
 """The writer, event by event: each test compares all effects; the fixture checks the invariants after each event."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterator
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A shard through many owners, lost answers, fences and cut bookies, all drawn from a seed."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Two of three disks are lost for good: the log goes on without what only they had, once an operator accepts that."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial

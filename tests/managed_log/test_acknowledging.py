@@ -1,7 +1,5 @@
 """Cursors of a log: grouped, durable, rolled, moved, and cleanly closed."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator, Sequence
 

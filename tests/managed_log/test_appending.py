@@ -1,7 +1,5 @@
 """Appending over real bookies: order, grouping, rolling, and what a silent store or lost bookies do to it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """What the last transaction of a log closes, deletes and links, case by case."""
 
-from __future__ import annotations
-
 import itertools
 from dataclasses import dataclass, replace
 

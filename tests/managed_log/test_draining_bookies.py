@@ -1,7 +1,5 @@
 """The close of a ledger records which entries bookies missed, and ledgers end that name drained bookies."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

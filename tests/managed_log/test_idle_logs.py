@@ -1,7 +1,5 @@
 """The owner closes an idle log and keeps the shard; a claimed log is recovered and closed without being opened."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

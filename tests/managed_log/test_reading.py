@@ -1,7 +1,5 @@
 """Reading from bookies: by offset, by time, ahead, while segments roll and bookies fail."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import pairwise
 from random import Random

@@ -1,7 +1,5 @@
 """Taking over a shard whose owner vanished, is still there, or crashed at any of its transactions."""
 
-from __future__ import annotations
-
 import asyncio
 import tracemalloc
 from collections.abc import Sequence

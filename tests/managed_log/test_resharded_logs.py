@@ -1,7 +1,5 @@
 """Logs of topics that were split or merged: a sealed one is never appended to, a child begins above offset 0."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

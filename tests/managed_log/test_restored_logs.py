@@ -1,7 +1,5 @@
 """An open ledger comes back from a backup, and its writer had replaced bookies since: no confirmed entry is dropped."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What is deleted, and when."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from unittest.mock import AsyncMock

@@ -1,7 +1,5 @@
 """The engines under test, and the servers and proxies for them."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import socket

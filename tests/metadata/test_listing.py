@@ -1,7 +1,5 @@
 """A listing is whole, or an error."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

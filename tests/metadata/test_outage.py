@@ -1,7 +1,5 @@
 """The last known records, and when they are used."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

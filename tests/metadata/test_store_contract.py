@@ -1,7 +1,5 @@
 """The rules that every engine of the metadata store keeps. `store.py` has them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

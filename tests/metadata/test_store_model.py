@@ -1,7 +1,5 @@
 """Engines against a plain model, by random walks of transactions, leases, watches and restarts."""
 
-from __future__ import annotations
-
 import asyncio
 import tempfile
 from collections.abc import AsyncIterator, Coroutine

@@ -1,7 +1,5 @@
 """A follower notices what the store's watch has missed."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 

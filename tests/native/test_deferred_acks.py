@@ -3,8 +3,6 @@
 The delays are an hour long here, so a test hangs if its acknowledgement is not hurried.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from concurrent import futures

@@ -1,7 +1,5 @@
 """Clients that request too much at once: the memory that they use, and the time that others wait, are bounded."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import time

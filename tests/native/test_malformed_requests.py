@@ -1,7 +1,5 @@
 """Malformed requests on every method: the server refuses them with a reason, and keeps serving other clients."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable

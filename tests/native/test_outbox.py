@@ -1,7 +1,5 @@
 """Frames of a Consume stream, without a stream."""
 
-from __future__ import annotations
-
 from magnetar.native.outbox import BUFFER_BYTES_MAX, FRAME_BYTES_MAX
 from magnetar.node.rpc import invalid_argument
 from magnetar.shard.dispatch.dispatcher import Deliver, LoadedBatch

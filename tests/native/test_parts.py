@@ -1,7 +1,5 @@
 """A consumer gets only its own messages of a batch, and they are the same as if it had got the whole batch."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """The Produce stream over real gRPC, with raw frames."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

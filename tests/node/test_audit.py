@@ -1,7 +1,5 @@
 """What the audit log says of repeated refusals and unusual requests, and how it handles a failing disk."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """One way into every handler: the caller is known, and may call the method, before its request is read."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress

@@ -1,7 +1,5 @@
 """The port for servers: a certificate of the cluster's CA says who calls."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import AsyncIterator
 from pathlib import Path

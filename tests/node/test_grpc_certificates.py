@@ -1,7 +1,5 @@
 """gRPC has its own TLS library, which accepts fewer files than the one that checks them."""
 
-from __future__ import annotations
-
 import ssl
 from codecs import BOM_UTF8
 from datetime import UTC, datetime, timedelta

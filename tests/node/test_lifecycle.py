@@ -1,7 +1,5 @@
 """Parts are stopped in the reverse order, within a time limit."""
 
-from __future__ import annotations
-
 import asyncio
 import platform
 import subprocess

@@ -1,7 +1,5 @@
 """A role's session: one leased key, registered once, reported when it is lost, and registered again."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

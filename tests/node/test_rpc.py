@@ -1,7 +1,5 @@
 """The RPC server: invalid requests, failing handlers, and clients that do not speak gRPC."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Settings of the roles: the sources of values, their order, and the errors."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 from typing import Any

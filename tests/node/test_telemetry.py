@@ -1,7 +1,5 @@
 """/metrics, /livez and /readyz."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socket

@@ -1,7 +1,5 @@
 """The certificate of a server: files that fit, files that do not, and HTTP by both ways on one port."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

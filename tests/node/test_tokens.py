@@ -1,7 +1,5 @@
 """Which tokens of an identity provider are accepted. Each test makes one as a provider, or a stranger, would."""
 
-from __future__ import annotations
-
 import asyncio
 import hmac
 import json

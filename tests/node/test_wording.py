@@ -1,7 +1,5 @@
 """Texts for operators."""
 
-from __future__ import annotations
-
 from magnetar.node.wording import REASONS_MAX, by_reason, number_of
 
 

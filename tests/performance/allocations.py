@@ -5,8 +5,6 @@ compiled for the measurement, by `cc`, and loaded by each process of the cluster
 Python takes from its free lists is not asked for, and not counted.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

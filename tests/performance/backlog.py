@@ -7,8 +7,6 @@ processor time of its process alone: so other work on the machine changes little
 is there to compare machines.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import gc

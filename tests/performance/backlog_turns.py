@@ -4,8 +4,6 @@ Each checkout has its own process and server, and uses its own `backlog.py`. The
 within seconds, so only adjacent turns are compared.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import itertools

@@ -3,8 +3,6 @@
 Exits with 1 if balancing raises the 99th percentile by more than half.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import tempfile

@@ -7,8 +7,6 @@ one broker process and one client process if it says nothing else. The table is 
 one run are judged, against limits that no noise of a machine explains, and the exit code is 1 if one is not kept.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

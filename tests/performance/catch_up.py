@@ -6,8 +6,6 @@ The backlog consists of batches of 100 kB. The server is restarted before each c
 `converted` is a Kafka consumer of messages from a native producer. The exit code is 1 if a ratio exceeds the goal.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

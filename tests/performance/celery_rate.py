@@ -6,8 +6,6 @@
 It needs Debian's `redis-server` and the package `redis`.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import subprocess

@@ -4,8 +4,6 @@ Each topic gets the same number of bytes. Half of the messages go to the topics 
 other half to some at a time of those that are deleted, each as soon as it has all of its bytes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

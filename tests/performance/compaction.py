@@ -5,8 +5,6 @@ neighbour  Measures another topic on the same broker during rounds and without t
 memory     Compares the broker's peak memory for one and for three times as many keys as a round can hold.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import re

@@ -4,8 +4,6 @@ Creating a topic, subscribing to it and publishing to it takes many requests, an
 A copy has the same records and the same stored entry as a topic that a client has used.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, replace

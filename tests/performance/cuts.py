@@ -17,8 +17,6 @@ In the end everything was confirmed, and came to each subscription once and in o
 with those after the first tenth of the splits, once the old shards are gone.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import gc

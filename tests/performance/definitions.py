@@ -5,8 +5,6 @@
 Each topic has a policy and a subscription, and every tenth topic has a grant.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import tempfile

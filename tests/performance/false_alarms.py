@@ -4,8 +4,6 @@ A cluster of this checkout and one of another version run at the same time, so b
 1 if this checkout lost more sessions. Each lost session is a takeover.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

@@ -6,8 +6,6 @@ long retention. Space is freed as a bookie does it, beside the writes. Finally t
 some ledgers are read with an empty page cache.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

@@ -5,8 +5,6 @@
 Each round consumes the same backlog from a standalone server in both ways. The figures are the medians of the rounds.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import tempfile

@@ -3,8 +3,6 @@
 The limit for flushes starts at 131 MB/s, so on a disk that is fast enough, the rate must rise beyond that.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

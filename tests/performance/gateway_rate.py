@@ -5,8 +5,6 @@ gateway's callers encode their request once and use no HTTP library, so that the
 libraries. The run fails if the median rate of a gateway API is below RATIO_MIN of the client's.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -6,8 +6,6 @@ ratios  Compares catching up with publishing directly, and publishing while the 
 unused  Compares a cluster that does not use geo-replication with an older version.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -9,8 +9,6 @@ confirmations from just before it until the next one begins. In the end everythi
 order, and came to each subscription once.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

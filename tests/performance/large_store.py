@@ -5,8 +5,6 @@ keeps, each with a table and a blob file, 62,500 ledgers, and 29 million runs. T
 ledgers in each of 290,000 generations.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

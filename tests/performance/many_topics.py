@@ -14,8 +14,6 @@ message and one subscription that has not read it. An active topic also has a co
 The result is a Markdown table with one column for each number of topics. On a busy machine, compare the CPU times.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import sys

@@ -3,8 +3,6 @@
 The peak is that of a process's own pages, because the kernel can drop mapped files before it kills a process.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import logging

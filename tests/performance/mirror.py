@@ -5,8 +5,6 @@ Magnetar server and PostgreSQL are killed in turn. The first kill hits the snaps
 a second script changes keys, deletes rows and keeps long values. The tables are also truncated and get new columns.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import random

@@ -12,8 +12,6 @@ All runs but `cost` and `failures` simulate a disk for each bookie (see `slow_bo
 of another checkout run first, with the same clients.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import itertools

@@ -6,8 +6,6 @@ Several processes commit one message in each transaction, with fsync. The relay 
 standalone server in another process. This is done with many keys, and with a single key, whose order the relay keeps.
 """
 
-from __future__ import annotations
-
 import argparse
 import multiprocessing
 import sys

@@ -4,8 +4,6 @@ For each number of segments, it prints the CPU time and the peak memory of the p
 server's event loop woke up meanwhile. The records are generated, so the time to list them is not included.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import random

@@ -4,8 +4,6 @@
 `memory` shows how much the processes grow with the number of open leases.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

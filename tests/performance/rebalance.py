@@ -8,8 +8,6 @@ and after (`du`, with clients running), what clients saw, and whether every copy
 disks do not come within 5 % of even, or the throttle is missed by 10 %.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import tempfile

@@ -5,8 +5,6 @@ changes, and how long a rebuild into an empty etcd takes, over gRPC and without 
 prints etcd's CPU time while brokers close 200 segments a second, with 0, 3 and 30 followers.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

@@ -3,8 +3,6 @@
 The client is given a broker that does not own the topic. In the relayed runs, its packets to the owner are dropped.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -9,8 +9,6 @@ ratios, with the lowest and highest quartile. Processor time counts all processe
 A second table has what needs a run of its own, such as a fault: the median of each version, and its extremes.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -8,8 +8,6 @@ the throttle, then while one bookie is killed with SIGKILL, its disk deleted, an
 end every copy of every entry is compared.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

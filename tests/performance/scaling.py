@@ -5,8 +5,6 @@ least as long as its entries need at `--disk-rate`. The entries are still writte
 confirmed only when all three copies are stored, so a bookie that falls behind cannot raise the result.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

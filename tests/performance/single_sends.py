@@ -4,8 +4,6 @@ All three publish 1 KiB to the same cluster of one broker and three bookies, one
 turns, because the speed of a virtual machine changes more between runs than the clients differ.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import sys

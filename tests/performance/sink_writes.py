@@ -1,7 +1,5 @@
 """Compares the speed of writes to plain tables in PostgreSQL and DuckDB with that of a released commit."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -7,8 +7,6 @@ estimate, the time and the metadata revisions that the moves took, the slowest `
 without that of the idle cluster.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

@@ -1,7 +1,5 @@
 """What a split gains: two topics get messages at full speed, in turns, and one is split over two brokers."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

@@ -5,8 +5,6 @@ goal is that the last minute has the first minute's rate, at most 1.25 times its
 twice its longest wait.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

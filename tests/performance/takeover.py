@@ -10,8 +10,6 @@ server answered until every topic was claimed. With --used no topic is idle befo
 brokers themselves cost.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

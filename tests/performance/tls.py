@@ -6,8 +6,6 @@ Each cluster is a metadata server, three bookies and a broker, a process each. T
 counts all processes, the client's too; the other figures depend on what else the machine does.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

@@ -4,8 +4,6 @@ sum     Workers move amounts from one topic to another, while shards split and m
 ratios  Compares the latency and the throughput of transactions with those of plain sends.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import random

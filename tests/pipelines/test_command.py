@@ -1,7 +1,5 @@
 """`magnetar run` reads a file that its user wrote."""
 
-from __future__ import annotations
-
 import re
 import sys
 from pathlib import Path

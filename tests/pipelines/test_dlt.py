@@ -1,7 +1,5 @@
 """dlt's sources fill topics, and its destinations get their rows: each once, also if a load is repeated."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import signal

@@ -1,7 +1,5 @@
 """Real flights and weather through a pipeline: its results are those of the same SQL over the files."""
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Which broker should get a shard, and which shards each session owns."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from magnetar.metadata.model.codec import encode_broker

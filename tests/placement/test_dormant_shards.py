@@ -1,7 +1,5 @@
 """Open shards in which nothing happens cost no periodic work, and wake in time for everything that concerns them."""
 
-from __future__ import annotations
-
 import sys
 from collections import Counter
 from contextlib import AsyncExitStack

@@ -1,7 +1,5 @@
 """Idle shards: closed, kept, opened again, and taken over without being opened."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from itertools import pairwise

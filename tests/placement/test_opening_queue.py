@@ -1,7 +1,5 @@
 """Which shard is opened next, and how many are opened at a time."""
 
-from __future__ import annotations
-
 from magnetar.placement import opening_queue
 from magnetar.placement.opening_queue import LIMIT_MIN, OpeningQueue
 

@@ -1,7 +1,5 @@
 """Sessions and claims of two brokers on one metadata store; no shard is opened here."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator

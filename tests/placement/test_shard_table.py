@@ -1,7 +1,5 @@
 """The states of a broker's shards: what follows what, and what becomes of tasks that end late or fail."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Periodic trimming examines quiet shards rarely, and any shard again as soon as something changes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """A broker with a port for Pulsar's clients, and clients for it."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

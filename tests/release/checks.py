@@ -8,8 +8,6 @@ A test that has a small and a large size runs only in the large one. The client'
 with the lowest libraries, and the mirror's tests on the newest PostgreSQL, because those can differ.
 """
 
-from __future__ import annotations
-
 from release.schedule import CORES, Check
 
 INCLUDED = {"suite-released-quick", "suite-kafka-differential", "suite-spark-flink"}

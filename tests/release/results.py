@@ -1,7 +1,5 @@
 """The stored results of a release's checks, and the tables that show them."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Collection, Iterable, Mapping

@@ -4,8 +4,6 @@
 second run continues with the checks that have not passed, and expects those that have passed to take as long again.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import os

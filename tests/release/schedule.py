@@ -7,8 +7,6 @@ A check starts if all of these hold, and earlier checks in the list are consider
 3. It and the running checks together need no more than the machine's cores, on average.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import NamedTuple

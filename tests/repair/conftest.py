@@ -1,7 +1,5 @@
 """The world of the repair tests."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The auditor's decisions about losses, drains and tasks, for any state of a cluster."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from dataclasses import replace

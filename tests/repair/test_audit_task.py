@@ -1,7 +1,5 @@
 """After a bookie is lost, is drained or returns, all ledgers are complete again, without needless copies."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from typing import Any

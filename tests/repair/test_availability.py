@@ -1,7 +1,5 @@
 """Repair does not make a cluster less available: it waits for space, for reachable targets and for maintenance."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

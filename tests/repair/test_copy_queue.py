@@ -1,7 +1,5 @@
 """Which copy of a bookie is next."""
 
-from __future__ import annotations
-
 from typing import NoReturn
 
 from magnetar.metadata.model.records import CopyReason

@@ -1,7 +1,5 @@
 """The copy of one ledger, whose chunks are fetched, stored and read back at the same time."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 

@@ -1,7 +1,5 @@
 """Copies that moved after the backup from which the metadata was restored: their records are corrected."""
 
-from __future__ import annotations
-
 import pytest
 
 from magnetar.ledger.errors import RecoveryUndecided

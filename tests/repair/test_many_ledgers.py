@@ -1,7 +1,5 @@
 """What it costs to move many small ledgers, in calls to a metadata store that batches them as etcd's client does."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

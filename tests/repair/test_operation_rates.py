@@ -1,7 +1,5 @@
 """The rate of a rebalancing at one of its targets."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from magnetar.metadata.model.records import CopyOperation, CopyReason, CopyTask, Goal, OperationState

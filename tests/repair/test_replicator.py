@@ -1,7 +1,5 @@
 """Copies of closed ledgers: complete, byte for byte, and claimed before they begin."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from typing import Any

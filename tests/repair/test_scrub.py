@@ -1,7 +1,5 @@
 """The scrub finds damaged and missing entries, and they are copied from the other members."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial

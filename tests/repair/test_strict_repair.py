@@ -1,7 +1,5 @@
 """Repair and rebalancing keep the rack limit of strict ledgers. The first letter of a bookie's name is its rack."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

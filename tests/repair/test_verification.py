@@ -1,7 +1,5 @@
 """Copies of a ledger compared: what is whole is counted, what is missing, damaged or different is named."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """What holds for every connection that the product makes over gRPC."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -1,7 +1,5 @@
 """A channel between servers goes on when their certificates are replaced."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 

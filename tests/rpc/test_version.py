@@ -1,7 +1,5 @@
 """The version grows with the formats, and errors say which side is older."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Background tasks are restarted, reported and cancelled."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

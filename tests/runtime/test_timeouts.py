@@ -1,7 +1,5 @@
 """A stepped timeout expires through silence, and not through a blocked event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from itertools import count

@@ -1,7 +1,5 @@
 """Whether texts are schemas, and which changes of them the registry accepts."""
 
-from __future__ import annotations
-
 import base64
 import json
 from functools import cache

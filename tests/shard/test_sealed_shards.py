@@ -1,7 +1,5 @@
 """Sealed shards and their children, as clients and brokers see them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

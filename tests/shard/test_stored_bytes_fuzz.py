@@ -1,7 +1,5 @@
 """Decoders of stored and received data return a value or raise their documented error, for any bytes."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import pytest

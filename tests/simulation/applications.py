@@ -10,8 +10,6 @@
    shard's own children must know both.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from contextlib import suppress

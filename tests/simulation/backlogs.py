@@ -1,7 +1,5 @@
 """Finds the messages that a subscription has not consumed, for the checks at the end of a run."""
 
-from __future__ import annotations
-
 import asyncio
 
 from magnetar.client._admin.results import SubscriptionDescription

@@ -13,8 +13,6 @@ Other subscriptions are created at the end of the topic during splits and merges
 after a seek to the end.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import defaultdict

@@ -5,8 +5,6 @@ entry (LAC). If a stream breaks, its calls in flight get no response, and the ne
 a call arrives a second time, later, and the response to that duplicate is discarded.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

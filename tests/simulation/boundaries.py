@@ -17,8 +17,6 @@ In the metadata store:
 8. The rules in `racks.py` hold for strict placement.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Any, NoReturn

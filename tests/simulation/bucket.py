@@ -9,8 +9,6 @@ hangs. These rules are checked:
 4. A shard uploads nothing before its ancestors are archived, so that no key has a hole in the store.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator, Callable

@@ -18,8 +18,6 @@
 12. A topic with added partitions follows the rules in `partitions.py`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections import Counter, defaultdict

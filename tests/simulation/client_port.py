@@ -1,7 +1,5 @@
 """Connects Kafka and Pulsar clients to the real listeners of a broker over the simulated network."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Lists the features, says which of them can run together, and draws those of a seed."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence

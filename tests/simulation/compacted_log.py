@@ -10,8 +10,6 @@
 The offsets of a key increase across splits and merges, so they order its messages in all shards.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable
 from typing import Any, NamedTuple, NoReturn

@@ -16,8 +16,6 @@
 8. A merged ledger has at least as many copies as each ledger that it replaces.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import replace

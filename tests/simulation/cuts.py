@@ -1,7 +1,5 @@
 """An operator who randomly splits shards, merges adjacent shards and isolates keys, even during faults."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from contextlib import suppress

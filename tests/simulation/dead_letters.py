@@ -1,7 +1,5 @@
 """Workers with some jobs that always fail or that kill the worker. Each such job must become a dead letter once."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from typing import Any

@@ -4,8 +4,6 @@ A commit takes time to become durable, and a crash during that time leaves an ar
 can also be slow, fail an fsync, be full, or lose data that it had synced.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import random

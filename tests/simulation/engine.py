@@ -1,7 +1,5 @@
 """One run: it builds the clusters, and takes its features through the steps in `feature.py`."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import traceback

@@ -5,8 +5,6 @@ were overlooked, which would otherwise use the operating system. It replaces fun
 it only in a process that runs one seed and then exits.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import socket

@@ -4,8 +4,6 @@
 2. Every confirmed message is stored.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from simulation.oracle import Oracle

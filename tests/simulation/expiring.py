@@ -8,8 +8,6 @@
 In some seeds an operator keeps changing the policy, including to plain retention or to a quota that blocks producers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

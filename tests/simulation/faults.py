@@ -4,8 +4,6 @@ Each kind is a coroutine that injects one fault and later repairs it. Faults may
 faults are repaired.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable

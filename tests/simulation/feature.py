@@ -1,7 +1,5 @@
 """The interface through which a feature takes part in a run. `combinations.py` lists all features."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, ClassVar

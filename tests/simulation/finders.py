@@ -3,8 +3,6 @@
 A change of the product can change what a seed does. The recorded seed is therefore only the first one to try.
 """
 
-from __future__ import annotations
-
 import json
 import tomllib
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Stops the callers of a coroutine method, as a slow network or a paused process could."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

@@ -4,8 +4,6 @@ Both clusters run the same applications all the time. An application that its cl
 the standby, tries again a little later. So both clusters have active clients whenever both consider themselves primary.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator

@@ -16,8 +16,6 @@ Until the first failover, the primary changes only by switches, and more rules h
 7. A scheduled message is published once.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterator

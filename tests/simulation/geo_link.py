@@ -5,8 +5,6 @@ long after the caller has given up. The link also remembers all requests, and ca
 can lose only the calls of one method or of one topic, so that some kinds of calls overtake others.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

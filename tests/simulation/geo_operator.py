@@ -1,7 +1,5 @@
 """An operator who changes the primary while the link between the clusters has faults."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable, Coroutine, Sequence

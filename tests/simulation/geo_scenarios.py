@@ -1,7 +1,5 @@
 """The drills that follow a run with two clusters. Each has its own topic, and only the faults that it makes itself."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from contextlib import suppress

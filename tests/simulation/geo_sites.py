@@ -1,7 +1,5 @@
 """Two simulated clusters, and the commands with which an operator replicates a namespace between them."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Sequence

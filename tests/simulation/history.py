@@ -12,8 +12,6 @@
 The history uses only what clients see, so it holds for any combination of features.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping

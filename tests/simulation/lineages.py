@@ -5,8 +5,6 @@ that a client has seen in it. A child begins at the highest end offset of its pa
 increase.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NoReturn
 

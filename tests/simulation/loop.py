@@ -14,8 +14,6 @@ To make iteration over sets repeatable, tasks are hashed by their order of creat
 they were first hashed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from asyncio import events

@@ -6,8 +6,6 @@ watches sometimes get a Reset. Leases are renewed by calls, and a holder conside
 expires it. Concurrent requests are batched as they are for etcd, and a batch is lost or delayed as a whole.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence

@@ -4,8 +4,6 @@ These moments are just before and after a broker changes the metadata, and when 
 between two transactions lasts only milliseconds, so a fault at a random time would hardly ever hit it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator, Sequence
 

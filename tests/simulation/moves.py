@@ -1,7 +1,5 @@
 """An operator who randomly moves shards between brokers, and drains and undrains brokers, even during faults."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 

@@ -6,8 +6,6 @@ separately: immediately if the other process died, or at its keepalive timeout i
 were in flight during a partition may arrive long after their sender has given up.
 """
 
-from __future__ import annotations
-
 import random
 from collections import deque
 from collections.abc import Callable, Iterator

@@ -12,8 +12,6 @@ A broker may still open the producer in these cases:
   shard, so every owner of the child finds it in the producer's metadata record.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple, NoReturn
 

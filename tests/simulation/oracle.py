@@ -8,8 +8,6 @@ identifies a message, which allows two checks:
   same order, and nothing that a former owner wrote after it was fenced is ever delivered.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import NoReturn

@@ -5,8 +5,6 @@
 3. Every key stays in one shard. Its confirmed messages are stored, in the order in which they were sent.
 """
 
-from __future__ import annotations
-
 import random
 from collections import defaultdict
 from typing import Any

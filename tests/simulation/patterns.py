@@ -1,7 +1,5 @@
 """A consumer group reads a topic pattern while new matching topics appear. It must get all their messages."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any
 

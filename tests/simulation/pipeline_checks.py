@@ -11,8 +11,6 @@
 After a reset, the results are produced again, starting from the first row.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

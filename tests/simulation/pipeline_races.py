@@ -1,7 +1,5 @@
 """Races of a pipeline's instances. Each begins with no instance running. `pipeline_checks.py` has the rules."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sized
 from typing import Any, NamedTuple

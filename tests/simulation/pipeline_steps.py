@@ -4,8 +4,6 @@ The instance's process is killed, or is paused until another instance has taken 
 milliseconds, so a fault at a random time would hardly ever hit it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import random

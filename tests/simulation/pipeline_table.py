@@ -3,8 +3,6 @@
 Like a database, it outlives all instances of the pipeline. A write may raise an error after its rows were stored.
 """
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -4,8 +4,6 @@ The runner, its client and the brokers are real. Two machines run the pipeline. 
 its subscription, and splits and merges the shards of its stream and of the table that the stream is joined with.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

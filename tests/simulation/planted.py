@@ -3,8 +3,6 @@
 Each replaces one function of the code under test with a version that makes a classic mistake.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence

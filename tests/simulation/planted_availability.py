@@ -1,7 +1,5 @@
 """Planted bugs with which automatic work makes a cluster less available. See `planted.py`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

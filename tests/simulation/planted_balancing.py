@@ -1,7 +1,5 @@
 """Planted bugs in automatic balancing. See `planted.py`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from magnetar.metadata.model.keyspace import Keyspace

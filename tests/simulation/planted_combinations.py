@@ -3,8 +3,6 @@
 The fixed steps of a run's second stage, or a race, find each of them, so `test_combinations.py` needs no lucky seed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

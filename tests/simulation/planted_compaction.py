@@ -1,7 +1,5 @@
 """Planted bugs in compaction and table views. See `planted.py`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace

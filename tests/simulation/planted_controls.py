@@ -1,7 +1,5 @@
 """Planted bugs in the pauses and limits of subscriptions. See `planted.py`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from magnetar.broker.geo import subscription_plan

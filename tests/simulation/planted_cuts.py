@@ -1,7 +1,5 @@
 """Planted bugs in splits and merges, and in the producers and consumers that follow them. See `planted.py`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Planted bugs in failure detection. See `planted.py`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from magnetar.placement.detection import fitness

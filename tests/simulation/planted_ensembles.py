@@ -1,7 +1,5 @@
 """Planted bugs with which brokers move their ledgers too often, or not at all. See `planted.py`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

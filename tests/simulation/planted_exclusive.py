@@ -1,7 +1,5 @@
 """Planted bugs in exclusive producers. See `planted.py`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any

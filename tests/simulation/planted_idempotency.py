@@ -1,7 +1,5 @@
 """Planted bugs in idempotency keys. See `planted.py`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Planted bugs in dead letters and workers. See `planted.py`."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Planted bugs in consumers of several topics. See `planted.py`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from magnetar.client._consumer.topic_selection import FoundTopic, WantedTopics

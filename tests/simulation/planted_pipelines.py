@@ -6,8 +6,6 @@ of the two parents. In the simulator, the last rows of both parents arrive in on
 `tests/pipelines/sql/test_watermark.py` plants this bug instead, and reads shards in any order.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack
 from typing import Any

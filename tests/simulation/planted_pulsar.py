@@ -1,7 +1,5 @@
 """Planted bugs in the listener for Pulsar's clients. See `planted.py`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from magnetar.pulsar.consumers import acks

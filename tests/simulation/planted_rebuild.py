@@ -1,7 +1,5 @@
 """Planted bugs with which a rebuild of the metadata loses what was confirmed. See `planted.py`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from magnetar.bookie.metadata_copy.follower import CopyFollower

@@ -1,7 +1,5 @@
 """Planted bugs in the redelivery of nacked and released messages. See `planted.py`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

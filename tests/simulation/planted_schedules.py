@@ -1,7 +1,5 @@
 """Planted bugs in scheduled messages. See `planted.py`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from magnetar.broker.topics.schedules import Schedules

@@ -1,7 +1,5 @@
 """Planted bugs in tiered storage. See `planted.py`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from copy import copy
 from dataclasses import replace

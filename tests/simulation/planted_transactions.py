@@ -1,7 +1,5 @@
 """Planted bugs in transactions. See `planted.py`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any

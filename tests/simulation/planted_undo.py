@@ -1,7 +1,5 @@
 """Planted bugs in the restore of a deleted topic. See `planted.py`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from magnetar.broker.undo import restore_task

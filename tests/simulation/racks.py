@@ -7,8 +7,6 @@
 The checks use the racks of the simulated hosts, and not the racks or the limit in the ledger's record.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping
 from typing import NoReturn

@@ -16,8 +16,6 @@ operator's requests go through the admin service of any broker.
 `copies.py` checks each individual change.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable

@@ -6,8 +6,6 @@ them. It often moves a replica back to the bookie that it has just left, whose g
 the old copy. The tasks that brokers create when they close ledgers run at the same time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable, Iterable

@@ -14,8 +14,6 @@ A consumer may hold outdated deliveries, because other consumers have had the me
 replaced without noticing. Each consumer is therefore checked only against what was known when it was opened.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Mapping

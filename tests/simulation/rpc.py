@@ -4,8 +4,6 @@ The broker runs the real dispatch code of `node/rpc.py`, with a substitute for g
 exceptions as from the real `client/_transport/rpc.py`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence

@@ -4,8 +4,6 @@ Each seed runs in its own process. These are forked from a process that has impo
 the same state.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import json

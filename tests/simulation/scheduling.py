@@ -7,8 +7,6 @@ client uses the topic that holds them.
 Messages with the same key and due time must keep their order. `WITH=ordered-reminders` sends many of those.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

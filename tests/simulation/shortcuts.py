@@ -4,8 +4,6 @@ All simulated processes share one interpreter, so they can share decoded records
 so their metrics need no locks.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Checks that a consumer gets only one message that may have crashed other consumers, and more only if it survives."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from simulation.oracle import Oracle

@@ -1,7 +1,5 @@
 """Checks how features are drawn, and runs the fixed steps of combined features with and without planted bugs."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

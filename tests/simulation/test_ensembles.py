@@ -1,7 +1,5 @@
 """Brokers move their open ledgers under faults, and the checks of messages still hold."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

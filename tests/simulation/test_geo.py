@@ -1,7 +1,5 @@
 """Runs each drill of `make sim WITH=geo-drills` once, and some planted bugs."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """The manual lists exactly the features that seeds combine, and the pairs that are refused."""
 
-from __future__ import annotations
-
 import itertools
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Brokers merge segments all the time, and the checks of messages still hold."""
 
-from __future__ import annotations
-
 import pytest
 from simulation.test_rebuild import run
 

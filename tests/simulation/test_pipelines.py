@@ -1,7 +1,5 @@
 """A few simulated pipelines, as `make sim WITH=pipelines` runs them, and a planted bug."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

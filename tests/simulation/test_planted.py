@@ -1,7 +1,5 @@
 """Checks that each planted bug replaces something that exists. After a rename, the bug would have no effect."""
 
-from __future__ import annotations
-
 import ast
 import builtins
 import importlib

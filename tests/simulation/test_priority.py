@@ -1,7 +1,5 @@
 """The turns of background work, in simulated time."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Runs each race of `make sim WITH=races` once, and again with each planted bug that it finds."""
 
-from __future__ import annotations
-
 import pytest
 from simulation import finders
 from simulation.features.races import PARTS

@@ -1,7 +1,5 @@
 """The metadata store is wiped at random moments, and the checks of messages still hold."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Policies are raised and lowered under faults, and the checks of messages and copies still hold."""
 
-from __future__ import annotations
-
 import pytest
 from simulation.test_rebuild import run
 

@@ -1,7 +1,5 @@
 """Runs a few seeds as `make sim` does, and checks that the same seed always gives the same run."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

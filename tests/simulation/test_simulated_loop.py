@@ -1,7 +1,5 @@
 """The loop on which everything else in the simulator runs."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any

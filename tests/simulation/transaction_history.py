@@ -1,7 +1,5 @@
 """Records what clients did in transactions and what consumers received, and checks the guarantees."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Sequence
 from enum import Enum

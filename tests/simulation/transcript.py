@@ -1,7 +1,5 @@
 """Records the events of a run in order. The same seed gives the same transcript, byte for byte."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable
 

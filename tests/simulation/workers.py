@@ -11,8 +11,6 @@ all dead letters are redriven.
    concurrency.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

@@ -5,8 +5,6 @@ would have saved. It makes one call at a time, reports to the oracle (`oracle.py
 when the workload's budget of calls is used up.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

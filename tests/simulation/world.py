@@ -5,8 +5,6 @@ process runs no cleanup code. It leaves only the durable data on its disk and it
 process that should be running is restarted after a while, as an init system would do.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import defaultdict

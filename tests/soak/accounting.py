@@ -14,8 +14,6 @@ account keeps a few bytes per message instead, and reports these problems:
 | undone | received a message after its acknowledgement was confirmed |
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field

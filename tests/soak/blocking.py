@@ -1,7 +1,5 @@
 """An application that uses the blocking client, one message at a time as the README does."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Topics, tokens and client processes that come and go. They must leave nothing behind."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import time

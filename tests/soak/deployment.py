@@ -1,7 +1,5 @@
 """The processes of the long-lived cluster: its servers, a gateway, a console, two pipelines and a peer cluster."""
 
-from __future__ import annotations
-
 import os
 import sys
 from datetime import timedelta

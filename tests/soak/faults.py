@@ -3,8 +3,6 @@
 A restart would hide a leak, so the processes in SURVIVORS are only paused and drained once the run has warmed up.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from itertools import chain, cycle, islice, repeat

@@ -1,7 +1,5 @@
 """Fills the bookies before the run, so that its faults meet a cluster with data, and checks that data at the end."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from random import Random

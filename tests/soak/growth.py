@@ -4,8 +4,6 @@ Both happen once, early in the run, because `levelling.py` compares only the las
 has to move data to the new bookies and add the missing copies, while other faults interrupt it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 

@@ -5,8 +5,6 @@ drain closes ledgers, so their number follows the last few faults, and it never 
 therefore checked instead. A ledger's messages are older than the sample that first finds it closed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 LATE_S_MAX = 300.0

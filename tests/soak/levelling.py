@@ -13,8 +13,6 @@ A broker's memory can also rise for a while, because closed shards wait for a ga
 lowest values of `malloc_bytes.used` or `blocks` in the broker's probe.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from statistics import quantiles
 

@@ -1,7 +1,5 @@
 """Topics that are all active at once. Nine topics cover each pair of a producer's and a consumer's protocol."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

@@ -1,7 +1,5 @@
 """An operator who deletes a subscription and then its topic, and undoes both."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from datetime import datetime

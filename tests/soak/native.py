@@ -1,7 +1,5 @@
 """Applications that use the Python client on topics that last for the whole run."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Callable, Sequence

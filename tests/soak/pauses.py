@@ -1,7 +1,5 @@
 """A stream and a queue are paused again and again, while faults and resharding move the shards of their topic."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from itertools import cycle, product

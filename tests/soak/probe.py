@@ -6,8 +6,6 @@ FOLDER/PID.json has the current number of asyncio tasks. To find the cause of a 
 the commonest tasks and objects every two minutes. The probe collects no garbage, because users' servers would not.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import gc

@@ -1,7 +1,5 @@
 """Applications that use the Kafka port, the gateway and the console."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -4,8 +4,6 @@ The closed ledgers of the many topics are checked by their age (`ledger_ages.py`
 and are left out so that they cannot hide the growth of the others. Everything else must level off (`levelling.py`).
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """An application that reaches only one broker, which relays its calls to the others."""
 
-from __future__ import annotations
-
 import re
 import socket
 from contextlib import suppress

@@ -17,8 +17,6 @@ subscriptions are paused (`pauses.py`). The cluster gains bookies, and a replica
 `FILL_GB=3` sets the data that is stored first (`filling.py`). Its three copies need 9 GB of disk.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

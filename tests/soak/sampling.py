@@ -1,7 +1,5 @@
 """Measures the resources that must level off."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

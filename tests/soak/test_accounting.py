@@ -1,7 +1,5 @@
 """The long-lived cluster test notices each way in which a message can go wrong."""
 
-from __future__ import annotations
-
 import pytest
 from soak.accounting import KEYS, Account, key_of
 

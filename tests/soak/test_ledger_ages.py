@@ -1,7 +1,5 @@
 """The long-lived cluster test notices when retention is late, and only then."""
 
-from __future__ import annotations
-
 import pytest
 from soak.ledger_ages import LedgerAges
 from soak.records import divide

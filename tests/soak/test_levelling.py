@@ -1,7 +1,5 @@
 """The long-lived cluster test tells leaks from warm-up and noise."""
 
-from __future__ import annotations
-
 import pytest
 from soak.levelling import by_rank, growth
 

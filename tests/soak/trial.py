@@ -1,7 +1,5 @@
 """What the parts of a run share: its accounts, its findings and its background tasks."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import ssl

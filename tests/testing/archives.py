@@ -1,7 +1,5 @@
 """Archives that tests unpack."""
 
-from __future__ import annotations
-
 import tarfile
 from pathlib import Path
 

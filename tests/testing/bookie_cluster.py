@@ -1,7 +1,5 @@
 """Runs several bookies in one process, with in-memory entry stores and a metadata store that can fail."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from types import TracebackType

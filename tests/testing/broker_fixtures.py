@@ -1,7 +1,5 @@
 """Fixtures: a cluster in one process with one broker; `broker_world` has the parts."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack
 from pathlib import Path

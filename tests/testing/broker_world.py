@@ -1,7 +1,5 @@
 """A cluster in one process, and clients that speak the raw protocol."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from array import array

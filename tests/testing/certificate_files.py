@@ -1,7 +1,5 @@
 """Certificates for servers of a test, as `magnetar certs issue` writes them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from magnetar.node.certificates import KeyPair, issue

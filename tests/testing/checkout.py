@@ -1,7 +1,5 @@
 """The files of the project, found without git so that the tests also run in a source archive."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from fnmatch import fnmatch

@@ -1,7 +1,5 @@
 """A shared broker at which clients can log in with certificates."""
 
-from __future__ import annotations
-
 import pytest
 
 from magnetar.roles.certificates import create_authority, issue_certificate

@@ -1,7 +1,5 @@
 """A clock that the test sets."""
 
-from __future__ import annotations
-
 
 class Clock[TimeT: (int, float)]:
     """Call it for the time, in the unit of `now`. Each call moves it by `step`, so that order shows."""

@@ -1,7 +1,5 @@
 """Lists all subcommands and options of `magnetar`, for tests that check other files against them."""
 
-from __future__ import annotations
-
 from functools import cache
 from typing import Any
 

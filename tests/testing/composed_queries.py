@@ -1,7 +1,5 @@
 """A pipeline with every kind of window, views, a function in SQL and steps that read steps, and its batch queries."""
 
-from __future__ import annotations
-
 import json
 import random
 from collections import Counter

@@ -1,7 +1,5 @@
 """A worker of Kafka Connect in distributed mode, and its REST interface. All calls block."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

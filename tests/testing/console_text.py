@@ -1,7 +1,5 @@
 """Extracts the visible text of a console page, and submits its forms."""
 
-from __future__ import annotations
-
 import re
 from html import unescape
 

@@ -1,7 +1,5 @@
 """Prepares a cluster in one process for the console's storage pages."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager

@@ -1,7 +1,5 @@
 """A client that sends raw frames on the Consume stream, and keeps what it receives until a test reads it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Any
 

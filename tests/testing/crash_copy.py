@@ -1,7 +1,5 @@
 """Copies the files of a running store as a crash would leave them."""
 
-from __future__ import annotations
-
 import shutil
 from contextlib import suppress
 from pathlib import Path

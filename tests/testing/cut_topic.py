@@ -1,7 +1,5 @@
 """Writes the metadata records of a topic as a split or merge would leave them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """A TCP proxy on loopback that stands for the distance between two regions."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Self

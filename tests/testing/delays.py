@@ -4,8 +4,6 @@ A test that fails with it relies on an order of events that it does not ensure. 
 delayed. The seed decides the delays but not the order of threads, so a failure may need a few runs to come again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import selectors

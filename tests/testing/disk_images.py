@@ -1,7 +1,5 @@
 """Real file systems in image files, which a test can fill or cut off from power. Needs root and loop devices."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import struct

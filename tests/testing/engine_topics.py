@@ -1,7 +1,5 @@
 """Topics with values that Spark and Flink are likely to change, and the comparison with a local query."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from datetime import UTC, date, datetime, time

@@ -1,7 +1,5 @@
 """The versions of Spark and Flink that tests download, and how Spark is started."""
 
-from __future__ import annotations
-
 import os
 import sys
 

@@ -1,7 +1,5 @@
 """A metadata store behind a network. A test says which calls fail, and how."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Sequence

@@ -1,7 +1,5 @@
 """Real flight and weather data as messages, for January or the whole year, with expected results from plain SQL."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path

@@ -5,8 +5,6 @@ process, which imports once and then forks for each server or command. From the 
 forked process behaves like a fresh interpreter. The README test and the cluster tests start fresh interpreters instead.
 """
 
-from __future__ import annotations
-
 import gc
 import importlib
 import json

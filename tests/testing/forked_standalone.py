@@ -1,7 +1,5 @@
 """A version of `magnetar.client.testing.standalone` for this project's tests that starts with 80% less CPU time."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import tempfile

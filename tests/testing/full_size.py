@@ -3,8 +3,6 @@
 Such tests have the marker `full_size`.
 """
 
-from __future__ import annotations
-
 import os
 
 

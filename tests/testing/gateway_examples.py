@@ -1,7 +1,5 @@
 """Runs an example of `docs/examples/gateway/` while its topic splits and the broker that owns it is killed."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Callers of a gateway, and a gateway that runs in the test's event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import ssl

@@ -1,7 +1,5 @@
 """The admin calls of geo-replication for the two clusters of `geo_world.py`, and faults for whole clusters."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any

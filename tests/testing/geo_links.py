@@ -1,7 +1,5 @@
 """Replicated topics for the two clusters of `geo_world.py`, and ways to observe their links."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Iterable

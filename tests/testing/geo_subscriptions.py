@@ -1,7 +1,5 @@
 """Replicated subscriptions in the two clusters of `geo_world.py`, and ways to observe them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Container
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Two clusters in one process, connected by a link that can fail."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable

@@ -3,8 +3,6 @@
 `python -m testing.helm` lints the chart, and validates every manifest against the schemas of Kubernetes.
 """
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Puts the clients of a test outside the brokers' network. The brokers still reach each other."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

@@ -1,7 +1,5 @@
 """A raw client that manages ACLs, and finds out what its own principal may do."""
 
-from __future__ import annotations
-
 from magnetar.kafka.protocol.apis import ApiKey
 from magnetar.kafka.protocol.errors import ErrorCode
 from testing.kafka_client import GroupClient

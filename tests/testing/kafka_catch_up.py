@@ -1,7 +1,5 @@
 """Kafka consumers that read a topic's only partition from its beginning, all at once."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 

@@ -1,7 +1,5 @@
 """A minimal Kafka client that sends the requests that a test specifies, one at a time."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, Self
 

@@ -3,8 +3,6 @@
 Kafka's transaction markers use offsets. Steps and results therefore have *positions*, which count only messages.
 """
 
-from __future__ import annotations
-
 import asyncio
 from bisect import bisect_left
 from collections import defaultdict

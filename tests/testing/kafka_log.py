@@ -1,7 +1,5 @@
 """Gives tests access to the stored form of the records that Kafka clients have published."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from magnetar.catalog.partitions import partition_shards

@@ -1,7 +1,5 @@
 """Reads `__consumer_offsets` from a broker that has all of its partitions."""
 
-from __future__ import annotations
-
 from io import BytesIO
 
 from aiokafka.protocol.types import Int16, Int32, Int64, String

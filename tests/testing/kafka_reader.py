@@ -1,7 +1,5 @@
 """Publishes and fetches records with raw Kafka requests."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Any
 from unittest.mock import AsyncMock, patch

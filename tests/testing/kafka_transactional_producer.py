@@ -1,7 +1,5 @@
 """A transactional producer that sends exactly the requests that a test specifies."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import Any

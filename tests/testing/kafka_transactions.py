@@ -1,7 +1,5 @@
 """What the tests of Kafka's transactions share: a reader, and a proxy that delays a request."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Self

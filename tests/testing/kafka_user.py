@@ -1,7 +1,5 @@
 """What an application does with confluent-kafka, as blocking calls."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Mapping
 from contextlib import closing, suppress

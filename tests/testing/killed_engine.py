@@ -1,7 +1,5 @@
 """Has a stream processing engine copy a topic while both the engine and the server are repeatedly killed."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 

@@ -1,7 +1,5 @@
 """A standalone server that a test kills and starts again, on the same data directory and ports."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """Compares large payloads by their checksums, because pytest would take minutes to show how they differ."""
 
-from __future__ import annotations
-
 import zlib
 
 from magnetar.client import LATEST

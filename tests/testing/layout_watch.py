@@ -1,7 +1,5 @@
 """A client that watches where the shards of a topic are."""
 
-from __future__ import annotations
-
 import asyncio
 
 import grpc.aio

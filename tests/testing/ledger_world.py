@@ -5,8 +5,6 @@ The network, the clock, and the ledger's record with its compare-and-set are mod
 separately. After every event, each state machine checks its invariants.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace

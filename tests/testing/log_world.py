@@ -1,7 +1,5 @@
 """Runs the log of one shard on in-process bookies."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """A bookie's copy of the metadata, in memory."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections.abc import Callable, Iterator, Mapping
 from typing import TypeVar

@@ -4,8 +4,6 @@
 the durable groups, and of the group that was being committed the part that the caller chooses.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """An object store for tests."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Sequence
 
 from magnetar.runtime.clock import wall_clock_us

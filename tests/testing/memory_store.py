@@ -3,8 +3,6 @@
 It is deterministic: no call suspends, revisions and lease ids come from counters, and time comes from the given clock.
 """
 
-from __future__ import annotations
-
 import asyncio
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """A cluster in one process whose topics were written in the past, with one segment for each hour."""
 
-from __future__ import annotations
-
 from contextlib import asynccontextmanager
 from types import SimpleNamespace
 

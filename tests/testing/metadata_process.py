@@ -1,7 +1,5 @@
 """`magnetar metadata` in a process of its own, that can be killed, stopped for a while, and started again."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

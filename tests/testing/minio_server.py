@@ -4,8 +4,6 @@ While the server runs, this process and its children have made-up keys, the serv
 other cloud or proxy variables. A client therefore never searches for credentials.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

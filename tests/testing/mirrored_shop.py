@@ -1,7 +1,5 @@
 """A table in a real PostgreSQL server, with its mirror."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import asynccontextmanager, suppress

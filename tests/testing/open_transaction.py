@@ -1,7 +1,5 @@
 """Keeps a native transaction open after its messages and acknowledgements are stored."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """An outbox of a Consume stream that records its callbacks and frames."""
 
-from __future__ import annotations
-
 from magnetar.native.outbox import Outbox
 from magnetar.v1 import broker_pb2
 

@@ -1,7 +1,5 @@
 """An operator who runs a pipeline, makes a mistake, and then does nothing but what Magnetar prints."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """A process of `magnetar run` that a test kills."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -4,8 +4,6 @@ A disk has a bandwidth and a duration of its fsync. A shard writes what it is of
 take that. Segments end by size and age as in a broker, and are deleted after the retention.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter, defaultdict
 from dataclasses import dataclass, field

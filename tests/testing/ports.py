@@ -4,8 +4,6 @@ A port looks free until its server starts, and again while the server restarts. 
 take their ports in turn from one range, and keep the position in a file.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import socket

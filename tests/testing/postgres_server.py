@@ -1,7 +1,5 @@
 """A PostgreSQL server that one test file uses, started with Debian's `postgresql` as the user `postgres`."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

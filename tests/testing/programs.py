@@ -1,7 +1,5 @@
 """Programs of other languages that a test runs beside its own event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """Names a proxy in the environment, to check that no part of the product connects to it."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 from contextlib import contextmanager

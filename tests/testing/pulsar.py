@@ -1,7 +1,5 @@
 """A client that speaks Pulsar's protocol frame by frame, for what real clients cannot be made to send."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import AsyncIterator, Callable, Sequence

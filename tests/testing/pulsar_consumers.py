@@ -1,7 +1,5 @@
 """A consumer on a `RawClient`, which should have no other consumer."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from magnetar.wire.pulsar import commands_pb2 as pb

@@ -12,8 +12,6 @@ acknowledgements, which are off by default.
 4. After a seek into a batch, the client hides its earlier messages only until Magnetar divides the batch.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import time

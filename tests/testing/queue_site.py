@@ -1,7 +1,5 @@
 """A broker and two gateways in the test's event loop, each of which can be restarted."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager

@@ -1,7 +1,5 @@
 """In-process bookies that run the real queueing, admission and read code on an in-memory store."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 

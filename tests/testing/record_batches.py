@@ -1,7 +1,5 @@
 """Encodes and decodes record batches as a Kafka client does."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from typing import NamedTuple

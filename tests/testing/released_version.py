@@ -1,7 +1,5 @@
 """Provides the recorded data of the released commits, and their sources from the repository's history."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from io import BytesIO

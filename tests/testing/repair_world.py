@@ -1,7 +1,5 @@
 """Sets up closed ledgers on in-process bookies, together with the components that repair them."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Helpers for tests of the store on real RocksDB."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

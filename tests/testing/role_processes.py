@@ -1,7 +1,5 @@
 """Runs a cluster as in production, with each server role in its own process."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

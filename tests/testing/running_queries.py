@@ -1,7 +1,5 @@
 """Every form of running query, generated rows for them, and DuckDB over all rows at once as their reference."""
 
-from __future__ import annotations
-
 import json
 import random
 from collections import Counter

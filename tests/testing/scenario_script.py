@@ -18,8 +18,6 @@ show ACTOR|ledger|bookies|lacs
 check                            asserts what must hold for a closed ledger
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

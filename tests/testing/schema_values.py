@@ -1,7 +1,5 @@
 """Sends values through the client's codecs without a cluster, and sizes the property tests that do so."""
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

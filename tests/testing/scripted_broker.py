@@ -4,8 +4,6 @@
 happens to each batch, cuts streams, moves shards, loses acknowledgements.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Fixtures for a broker whose Kafka port has TLS and enforces access control."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A broker that several teams share: it has TLS, enforces access, and serves the clients of all protocols."""
 
-from __future__ import annotations
-
 import json
 from contextlib import AsyncExitStack
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Builds the snapshots that the planner takes as input, and applies moves to them."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from dataclasses import replace

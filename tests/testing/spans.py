@@ -1,7 +1,5 @@
 """Turns the client's tracing on and collects the spans with OpenTelemetry's SDK."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

@@ -1,7 +1,5 @@
 """Makes a small schedule free its disk space."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Makes the reads of a cluster's metadata store stale."""
 
-from __future__ import annotations
-
 from contextlib import asynccontextmanager
 
 import pytest

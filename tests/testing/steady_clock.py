@@ -1,7 +1,5 @@
 """Hides the stalls of a busy machine from the timers of an event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Suspends a process, which then looks to its clients like a frozen machine."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import time

@@ -3,8 +3,6 @@
 pyiceberg is imported only where it is used, because the import takes a second and few test processes need it.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A cluster in one process whose brokers share an object store in memory, which tests can freeze and damage."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator

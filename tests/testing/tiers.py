@@ -15,8 +15,6 @@ The marker `long` is independent of the tiers. Only `make test-all` and `make te
 costliest variations of what other tests check. `long_tests.txt` gives it to tests by their ids.
 """
 
-from __future__ import annotations
-
 from fnmatch import fnmatch
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Shortens a timeout for only the part of a test in which the timeout is meant to expire."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -3,8 +3,6 @@
 Spans are recorded, but no propagator adds their context to messages, because the tests compare properties.
 """
 
-from __future__ import annotations
-
 import pytest
 from opentelemetry import propagate
 

@@ -7,8 +7,6 @@ Example:
         assert comparable(read_back()) == comparable(table.rows)
 """
 
-from __future__ import annotations
-
 import json
 import math
 import os

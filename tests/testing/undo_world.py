@@ -1,7 +1,5 @@
 """A cluster in one process whose bookies keep the history of the metadata, and with it deleted data."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from contextlib import asynccontextmanager, suppress

@@ -1,7 +1,5 @@
 """Tiered storage on a real SeaweedFS, which lists folder by folder. Run it with `make suite NAME=seaweedfs`."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import time

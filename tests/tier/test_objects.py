@@ -1,7 +1,5 @@
 """The formats of archive objects, of their names and of descriptions."""
 
-from __future__ import annotations
-
 import pytest
 
 from magnetar.tier import objects

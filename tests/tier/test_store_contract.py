@@ -1,7 +1,5 @@
 """Every object store follows the rules of `magnetar.tier.store`: memory, a folder, and a bucket of a real MinIO."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import socket

@@ -1,7 +1,5 @@
 """Batches as pyarrow: the same messages, and the payloads where they are."""
 
-from __future__ import annotations
-
 from array import array
 from datetime import UTC, datetime, timedelta
 

@@ -1,7 +1,5 @@
 """Batches: round trips, the exact bytes, and what a decoder refuses."""
 
-from __future__ import annotations
-
 import random
 import struct
 import tracemalloc

@@ -1,7 +1,5 @@
 """Compression: sizes are known before, lies are refused, bombs do not go off."""
 
-from __future__ import annotations
-
 import tracemalloc
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """The fast decoders for backlogs accept only what the general ones accept, and return the same values."""
 
-from __future__ import annotations
-
 from array import array
 from random import Random
 

@@ -1,7 +1,5 @@
 """The envelope of a ledger's entry: one byte string an entry, and damage is seen."""
 
-from __future__ import annotations
-
 import pytest
 from fastcrc import crc32
 from hypothesis import given, settings

@@ -1,7 +1,5 @@
 """Verifying a run of envelopes at once gives the same answer as verifying them one by one."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

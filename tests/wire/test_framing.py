@@ -1,7 +1,5 @@
 """Messages joined from pieces are the messages that protobuf reads."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

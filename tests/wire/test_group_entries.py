@@ -1,7 +1,5 @@
 """Entries of a shard's data ledger: batches with offsets."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

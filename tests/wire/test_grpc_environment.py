@@ -1,7 +1,5 @@
 """What is set before gRPC is imported."""
 
-from __future__ import annotations
-
 from importlib.metadata import version
 
 from magnetar.wire.grpc_experiments import grpcio_version

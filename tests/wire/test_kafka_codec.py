@@ -1,7 +1,5 @@
 """Kafka's messages: every one of each version, compared with what another library reads."""
 
-from __future__ import annotations
-
 import random
 import uuid
 import warnings

@@ -1,7 +1,5 @@
 """Messages cross between Kafka's records and batches of columns: same offsets, same content, both ways."""
 
-from __future__ import annotations
-
 import random
 import sys
 import zlib

@@ -1,7 +1,5 @@
 """Record batches of Kafka: what producers may send, and how shards store and deliver them."""
 
-from __future__ import annotations
-
 import struct
 
 import pytest

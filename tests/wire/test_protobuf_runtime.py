@@ -1,7 +1,5 @@
 """What parses requests of strangers: the native runtime, which bounds how deep a message may be nested."""
 
-from __future__ import annotations
-
 import pytest
 from google.protobuf.internal import api_implementation
 from google.protobuf.message import DecodeError

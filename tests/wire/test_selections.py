@@ -1,7 +1,5 @@
 """Selections: bitmaps of messages, against sets of indices."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Slots: the hash is Kafka's, and its partitions are ranges."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Batches that have lost messages to compaction, and the entries that store them."""
 
-from __future__ import annotations
-
 import os
 from array import array
 from itertools import compress

@@ -1,7 +1,5 @@
 """Which names are valid, and what a short topic name means."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st

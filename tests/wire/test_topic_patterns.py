@@ -1,7 +1,5 @@
 """Patterns for names of topics."""
 
-from __future__ import annotations
-
 import pytest
 
 from magnetar.wire.names import InvalidName

@@ -4,8 +4,6 @@ A series has a name such as `keys PRODUCER` or `broker0 TopicCache._records`. A 
 becomes a new series by itself.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import sys

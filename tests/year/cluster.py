@@ -1,7 +1,5 @@
 """A simulated cluster that can skip hours at no cost, and that is deployed again and again."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Awaitable, Callable

@@ -8,8 +8,6 @@ A short run has too few samples to tell a slow leak from noise. Each of its samp
 that grow in every cycle.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from itertools import pairwise
 

@@ -3,8 +3,6 @@
 A limit that is a constant is lowered, so that the run reaches it and tests the code that enforces it.
 """
 
-from __future__ import annotations
-
 from magnetar.bookie import bookie, group_commit
 from magnetar.bookie.deleted.kept_ledgers import RECORDS_MAX
 from magnetar.broker.topics import unused_names

@@ -9,8 +9,6 @@ with a census (`census.py`).
 The run does not cover tiered storage, geo-replication, compaction, schemas, the gateway's listeners or RocksDB's files.
 """
 
-from __future__ import annotations
-
 from simulation import shortcuts
 
 shortcuts.take()

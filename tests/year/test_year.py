@@ -1,7 +1,5 @@
 """Nothing grows with time. Each run is a process of its own; see `run.py`."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

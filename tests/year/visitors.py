@@ -1,7 +1,5 @@
 """Short-lived clients. Every visit uses names that were never used before, and most leave without cleaning up."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable

@@ -5,8 +5,6 @@ is complete), starts the queue and the service, and finally registers. Clients u
 Shutdown runs in the reverse order.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

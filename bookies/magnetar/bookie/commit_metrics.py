@@ -4,8 +4,6 @@ The Prometheus client classes need a lock and several calls per update, and when
 a commit for every message. Only the event loop updates these numbers, so they need no lock.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
 from itertools import accumulate

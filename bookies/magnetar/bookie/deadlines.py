@@ -1,7 +1,5 @@
 """A timeout that many futures share, with one timer for all of them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Runs the garbage collector under the cluster's settings for deleted data. `deleted/expiry.py` has the rules."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection, Mapping
 
 import structlog

@@ -3,8 +3,6 @@
 Pure: the current time, in seconds, is passed as the argument `now`.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from math import inf
 

@@ -43,8 +43,6 @@ A ledger may be kept for a while after the metadata stops referring to it (see `
 The entries of a deleted ledger remain on the disk as garbage until `space_task.py` removes them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress

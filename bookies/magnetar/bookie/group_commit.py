@@ -21,8 +21,6 @@ Small groups are committed on the event loop while commits are fast, and others 
 can therefore block reads and let the bookie's lease expire. The bookie then registers again, and loses nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

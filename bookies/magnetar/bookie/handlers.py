@@ -1,7 +1,5 @@
 """The handlers of a bookie's calls, for the gRPC service and for `LocalBookie`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from dataclasses import dataclass, replace

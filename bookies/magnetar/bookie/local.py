@@ -4,8 +4,6 @@ Adds wait for capacity in the bookie's queue, just as frames would wait in the n
 timeout.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from functools import partial

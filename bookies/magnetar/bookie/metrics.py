@@ -1,7 +1,5 @@
 """Prometheus metrics of a bookie. Bookies in the same process share metric families and differ by a label."""
 
-from __future__ import annotations
-
 from weakref import WeakKeyDictionary
 
 from prometheus_client import CollectorRegistry, Counter, Gauge

@@ -1,7 +1,5 @@
 """Follows an operator's order for one bookie, such as a drain or a cordon."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from magnetar.metadata.store import Change, KeyValue, MetadataStore

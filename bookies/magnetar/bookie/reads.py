@@ -7,8 +7,6 @@ would leave a gap in the copy. A garbage collection that starts after the read i
 registered in the ledger's record, and keeps the ledger.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Keeps the position of a bookie's scrub in its store, so that a restart does not begin the pass again."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 from magnetar.bookie.storage.entry_store import EntryStore

@@ -5,8 +5,6 @@ many per frame. The bookie stops reading from a stream while too many of the str
 streams while its queue is full. A malformed frame closes its stream with an error frame; other streams continue.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence

@@ -13,8 +13,6 @@ less garbage a bookie tolerates, the more it writes.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from magnetar.bookie.storage.disk import DiskUsage
 from magnetar.bookie.storage.entry_store import RewriteGoal, StoreUsage
 

@@ -1,7 +1,5 @@
 """Removes deleted entries from a bookie's disk, beside the garbage collector that deletes their ledgers."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """The parts that differ between a bookie's three kinds of streams: adds, reads and last add confirmed (LAC) queries."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from typing import Any, Protocol

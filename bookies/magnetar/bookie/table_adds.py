@@ -3,8 +3,6 @@
 The table is written first. It then passes through the commit queue, with the same checks as any add from repair.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

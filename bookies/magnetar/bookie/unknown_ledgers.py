@@ -3,8 +3,6 @@
 Only their number and size are tracked, to help an operator decide whether they are still needed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from magnetar.bookie.storage.entry_store import Damaged, EntryQuery, EntryStore

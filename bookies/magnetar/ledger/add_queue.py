@@ -11,8 +11,6 @@ ledgers therefore needs one future per bookie instead of one per add. The queue 
 A call costs far more than an add in it. A writer whose entry nobody waits for can therefore `defer` adding it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from functools import partial

@@ -11,8 +11,6 @@ The records of the third row also wait when they are read, because another broke
 recoveries and closes wait for nothing: the shard confirms nothing before it has linked a ledger, at a later revision.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Container, Iterable, Sequence
 from contextlib import suppress

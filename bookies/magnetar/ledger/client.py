@@ -4,8 +4,6 @@ This module never writes metadata. It takes and returns ledger records, and the 
 records to the metadata store.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from functools import cached_property

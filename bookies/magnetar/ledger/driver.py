@@ -1,7 +1,5 @@
 """Helpers for the tasks that drive the ledger state machines: a timer, safe access to responses, and logging."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

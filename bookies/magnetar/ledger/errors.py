@@ -14,8 +14,6 @@ LedgerError
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from enum import Enum
 

@@ -7,8 +7,6 @@ fragment ends at the ledger's last entry, or is still open.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 

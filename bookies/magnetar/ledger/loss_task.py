@@ -28,8 +28,6 @@ other bookie stores it.
 The steps can be repeated after a crash, because a substitute depends only on the entries around it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Sequence
 

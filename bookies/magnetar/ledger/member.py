@@ -9,8 +9,6 @@ LIVE ◄──► RESENDING ──► FAILED ◄──► PROBING ──► LIVE
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from enum import Enum
 

@@ -1,7 +1,5 @@
 """Prometheus metrics of the ledger layer. Each registry has one set of metric families."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from weakref import WeakKeyDictionary
 

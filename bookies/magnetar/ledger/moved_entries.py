@@ -16,8 +16,6 @@ If too many bookies respond UNKNOWN for a cursor ledger, the recovery proceeds a
 in the record. This can lose acknowledgements, but no messages.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 

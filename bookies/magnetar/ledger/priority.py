@@ -15,8 +15,6 @@ Reads from the object store take no turns either. A shard's readers stop giving 
 fast as its producers, so a lagging consumer still catches up.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import ExitStack, asynccontextmanager

@@ -15,8 +15,6 @@ counts for the old fragment.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from magnetar.metadata.model.records import VACANT, BookieRegistration, LedgerRecord

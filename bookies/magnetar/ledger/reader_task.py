@@ -1,7 +1,5 @@
 """Performs the I/O for reads: queries bookies, verifies their responses and reports damaged copies."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from itertools import count, repeat

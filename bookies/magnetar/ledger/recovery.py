@@ -27,8 +27,6 @@ reject the old writer. The last *fragment* is the range of entries since the led
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Performs the I/O for a recovery: queries bookies, passes their responses to `RecoveryCore` and returns the result."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -27,8 +27,6 @@ the writer handles anything but an acknowledgement, `_track_per_member` converts
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

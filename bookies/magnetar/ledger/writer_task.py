@@ -1,7 +1,5 @@
 """Performs the I/O for a writer: sends groups to bookies, passes responses to `WriterCore` and notifies the owner."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from enum import Enum

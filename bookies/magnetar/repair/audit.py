@@ -41,8 +41,6 @@ rack would prevent the repair of all other ledgers.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, MutableMapping, Sequence
 from dataclasses import dataclass, field, replace

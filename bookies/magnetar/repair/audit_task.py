@@ -25,8 +25,6 @@ being elected, and on the records on which the decision was based. These conditi
 election only avoids duplicate work.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

@@ -1,7 +1,5 @@
 """Adds the chunks of all copies to their target bookie, so that producers wait behind at most one of them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from dataclasses import dataclass

@@ -6,8 +6,6 @@ often, whenever any task changes. No method therefore iterates over all copies.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass

@@ -23,8 +23,6 @@ therefore either finds the claim and keeps the ledger, or has deleted the ledger
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from operator import attrgetter, countOf, eq, itemgetter

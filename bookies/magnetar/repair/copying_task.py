@@ -4,8 +4,6 @@ Three chunks are in progress at once: one is fetched, the one before it is store
 If the entries are large, many chunks are collected and stored together as one table (see `bookie/table_adds.py`).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 from itertools import chain

@@ -14,8 +14,6 @@ one copy of a ledger can run at a time, so such a stalled copy blocks all other 
 therefore makes itself the target of that copy.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection
 from dataclasses import replace

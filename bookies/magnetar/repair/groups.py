@@ -1,7 +1,5 @@
 """Runs many requests to the metadata store at once, so that they need few calls and few revisions."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 

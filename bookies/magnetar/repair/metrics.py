@@ -1,7 +1,5 @@
 """The Prometheus metrics of repair. Bookies in one process share the metrics and differ by a label."""
 
-from __future__ import annotations
-
 from weakref import WeakKeyDictionary
 
 from prometheus_client import CollectorRegistry, Counter, Gauge

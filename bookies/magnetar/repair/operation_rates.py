@@ -6,8 +6,6 @@ throttle: its copies do not count against the repair rate, and repair does not c
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 from magnetar.ledger.pacing.controller import FLOOR

@@ -9,8 +9,6 @@ response with a second call (see `ledger/transport/probe.py`).
   repair and new ledgers then avoid the bookie.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Sequence
 

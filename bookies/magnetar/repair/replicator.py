@@ -25,8 +25,6 @@ The target does the copying, so one process limits the rate of all copies to its
 copies many small ledgers at once, so that each step of all of them takes one call to the metadata store.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

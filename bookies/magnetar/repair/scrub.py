@@ -13,8 +13,6 @@
 A false alarm is harmless: the task finds that every entry is valid, and finishes.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

@@ -12,8 +12,6 @@ except that a copy which cannot wait (see `urgency.py`) may use a part of the re
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from magnetar.ledger.placement.disks import file_systems, needed_bytes

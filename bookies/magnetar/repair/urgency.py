@@ -6,8 +6,6 @@ for a target that has room and that the brokers can reach. A copy of entries tha
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 
 from magnetar.metadata.model.records import VACANT, BookieRegistration, CopyReason, CopyTask, LedgerRecord

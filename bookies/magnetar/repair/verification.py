@@ -4,8 +4,6 @@ Bookies read and verify their stored entries and return only the headers. Only o
 (ledger, entry) pair, and its header contains the checksum of the rest, so equal headers mean equal entries.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field

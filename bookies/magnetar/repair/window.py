@@ -6,8 +6,6 @@ once: their requests then share batches (see `metadata/backends/batching.py`), f
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import NamedTuple
 

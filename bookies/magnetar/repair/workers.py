@@ -6,8 +6,6 @@ part in the election of the auditor, which is the one bookie that looks for ledg
 The process of the elected auditor also runs the operations that rebalance bookies, and starts them automatically.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection, Coroutine
 from functools import partial
 from typing import Any

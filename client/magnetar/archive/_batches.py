@@ -1,7 +1,5 @@
 """Converts the entries of an archive to Arrow record batches."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Runs the requests to an object store for blocking callers, whose thread may already have an event loop."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager

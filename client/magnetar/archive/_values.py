@@ -1,7 +1,5 @@
 """Decodes payloads with a topic's archived schemas, into the types that pipelines use."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pyarrow as pa

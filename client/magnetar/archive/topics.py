@@ -1,7 +1,5 @@
 """Lists and opens the topics in an object store."""
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 from dataclasses import dataclass
@@ -77,7 +75,7 @@ class ArchivedTopic:
 
     def to_arrow(
         self, *, since: datetime | str | None = None, until: datetime | str | None = None, values: bool = False
-    ) -> pyarrow.RecordBatchReader:
+    ) -> "pyarrow.RecordBatchReader":
         """Returns a reader that downloads and verifies the messages as it is consumed.
 
         The columns are those of `MessageBatch.to_arrow`. Shards are read one after another, with ancestors first, so

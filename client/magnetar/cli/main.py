@@ -1,7 +1,5 @@
 """The entry point of the `magnetar` command, which sets up the process and exits it."""
 
-from __future__ import annotations
-
 import atexit
 import importlib
 import io

@@ -1,7 +1,5 @@
 """The subcommands of `magnetar`, and the top-level error handler."""
 
-from __future__ import annotations
-
 import importlib
 import os
 import re

@@ -12,8 +12,6 @@ A result class can gain fields at its end. When an older pickle is loaded, those
 A module that the package imports lazily must end by calling `keep_compatible`, because a pickle may import it first.
 """
 
-from __future__ import annotations
-
 import sys
 from dataclasses import MISSING, fields
 from functools import partial

@@ -1,7 +1,5 @@
 """Lets a package export names without importing their modules until a program uses them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Sequence
 from importlib import import_module
 from typing import Any

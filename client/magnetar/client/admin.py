@@ -3,8 +3,7 @@
 Results are frozen dataclasses, defined in `_admin/results.py`.
 """
 
-from __future__ import annotations
-
+import builtins
 import math
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -197,7 +196,7 @@ class Topics(PolicyCalls, CompactionCalls, UndoCalls):
             await take_next_epoch(share, SHARE_TIMEOUT_S, problem)
         return was_exclusive
 
-    async def list(self, prefix: str = "") -> list[str]:
+    async def list(self, prefix: str = "") -> builtins.list[str]:
         """Returns the sorted names of all topics, or of the topics under `prefix` (`tenant` or `tenant/namespace`)."""
         topics: list[str] = []
         more = True
@@ -521,7 +520,7 @@ class Subscriptions(GroupOffsetCalls, ControlCalls):
             await check_filters(self._brokers())
         await self._call("CreateSubscription", request, admin_pb2.CreateSubscriptionResponse)
 
-    async def list(self, topic: str, *, open_only: bool = False) -> list[SubscriptionSummary]:
+    async def list(self, topic: str, *, open_only: bool = False) -> builtins.list[SubscriptionSummary]:
         """Returns a summary of each of the topic's subscriptions.
 
         Args:
@@ -758,7 +757,7 @@ class Subscriptions(GroupOffsetCalls, ControlCalls):
 class Ledgers(LedgerVerifier):
     """Inspects and recovers ledgers, which are identified by id."""
 
-    async def list(self, topic: str | None = None) -> list[LedgerDescription]:
+    async def list(self, topic: str | None = None) -> builtins.list[LedgerDescription]:
         """Returns all ledgers, or the ledgers of one topic, in ascending order of id."""
         ledgers: list[LedgerDescription] = []
         more = True
@@ -822,7 +821,7 @@ def _checked_ledger(ledger: int) -> None:
 class BrokerServers(AdminCalls):
     """Manages the cluster's brokers."""
 
-    async def list(self) -> list[BrokerDescription]:
+    async def list(self) -> builtins.list[BrokerDescription]:
         """Returns all running brokers, ordered by id."""
         response = await self._ask("ListBrokers", admin_pb2.ListBrokersRequest(), admin_pb2.ListBrokersResponse)
         return [
@@ -895,7 +894,7 @@ def _period(name: str, value: Duration) -> float:
 class BookieServers(AdminCalls):
     """Manages the cluster's bookies (storage nodes)."""
 
-    async def list(self) -> list[BookieDescription]:
+    async def list(self) -> builtins.list[BookieDescription]:
         """Returns all bookies that are running or have ever stored data, ordered by id."""
         response = await self._ask("ListBookies", admin_pb2.ListBookiesRequest(), admin_pb2.ListBookiesResponse)
         return [bookie_description(bookie) for bookie in response.bookies]

@@ -1,7 +1,5 @@
 """`connect` and the client, which creates producers, consumers and readers."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import signal

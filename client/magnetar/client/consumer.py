@@ -3,8 +3,6 @@
 Messages are ordered within a shard, but not across shards.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import signal

@@ -31,8 +31,6 @@
 The client retries automatically until its `timeout` expires, so a RetriableError means that those retries failed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Self
 

@@ -4,8 +4,6 @@ The broker delivers the producer's columnar batch, which stays encoded until it 
 such a batch, and its fields are decoded on access.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence, Set
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
@@ -378,7 +376,7 @@ class MessageBatch(Generic[ValueT_co]):  # noqa: UP046
         chosen: bytes = selection.ALL,
         redeliveries: Mapping[int, int] | None = None,
         generation: int = 0,
-        hold: Hold | None = None,
+        hold: "Hold | None" = None,
         sent: SentPart | None = None,
     ) -> None:
         """Wraps a stored batch.
@@ -522,7 +520,7 @@ class MessageBatch(Generic[ValueT_co]):  # noqa: UP046
             return 0
         return self._redeliveries.get(self.indices[index] if self.chosen else index, 0)
 
-    def to_arrow(self) -> pyarrow.RecordBatch:
+    def to_arrow(self) -> "pyarrow.RecordBatch":
         """Returns the batch as an Arrow record batch, without copying the payloads. Requires pyarrow.
 
         The columns are payload, key, properties, event_time, publish_time, shard and offset.
@@ -532,7 +530,7 @@ class MessageBatch(Generic[ValueT_co]):  # noqa: UP046
         return arrow.record_batch(self.body, self.shard, self.offsets, self.publish_time_us)
 
     @staticmethod
-    def arrow_schema() -> pyarrow.Schema:
+    def arrow_schema() -> "pyarrow.Schema":
         """Returns the schema that `to_arrow()` uses, for building a table without batches. Requires pyarrow."""
         from magnetar.client._core import arrow
 
@@ -753,7 +751,7 @@ class BatchOfOne(MessageBatch):
         deleted: bool = False,
         index: int = 0,
         generation: int = 0,
-        hold: Hold | None = None,
+        hold: "Hold | None" = None,
     ) -> None:
         self.source = source
         self.generation = generation

@@ -1,7 +1,5 @@
 """Positions in a topic: its start or end, a message, a time, or an offset in each shard."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass

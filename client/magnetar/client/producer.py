@@ -8,8 +8,6 @@ Design rules:
    one batch.
 """
 
-from __future__ import annotations
-
 import asyncio
 from array import array
 from collections.abc import Awaitable, Iterable, Iterator, Mapping, Sequence
@@ -172,7 +170,7 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):  # noqa: UP046
         create: bool,
         schedule_of: str = "",
         only_subscription: str | None = None,
-        schema: SchemaWriter | None = None,
+        schema: "SchemaWriter | None" = None,
         key_hash: KeyHash | None = None,
     ) -> None:
         """Validates the options, which `Client.producer` describes.

@@ -3,8 +3,6 @@
 A payload with a schema starts with a zero byte and the 4-byte schema id, which is the format of Kafka's serialisers.
 """
 
-from __future__ import annotations
-
 import base64
 import inspect
 import json

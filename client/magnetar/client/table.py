@@ -8,8 +8,6 @@ If retention deletes messages, or tombstones expire, before the view has read th
 then loads the topic into a new table, and reports the differences as changes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import OrderedDict

@@ -10,8 +10,6 @@ commits the transaction in three steps:
 3. It asks the coordinator to commit, and names every shard that it has sent something to.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime

@@ -11,8 +11,6 @@
 Start the workers with `taskiq worker MODULE:broker`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping

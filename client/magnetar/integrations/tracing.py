@@ -8,8 +8,6 @@ The spans follow OpenTelemetry's semantic conventions for messaging. The trace c
 message, so it is kept wherever the properties are: in retries, scheduled messages, dead letters and Kafka headers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from typing import Any

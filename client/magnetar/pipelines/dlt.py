@@ -5,8 +5,6 @@ Example:
     dlt.pipeline("warehouse", destination="snowflake", dataset_name="shop").run(rows("orders"))
 """
 
-from __future__ import annotations
-
 import json
 import math
 from base64 import b64encode

@@ -1,7 +1,5 @@
 """Mirrors PostgreSQL tables into topics."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

@@ -1,7 +1,5 @@
 """Reads stored messages into Arrow tables, for pandas, Polars and other libraries."""
 
-from __future__ import annotations
-
 import re
 import warnings
 from collections.abc import Mapping, Sequence
@@ -44,7 +42,7 @@ def read_table(
     message_columns: bool = False,
     columns: Mapping[str, str] | None = None,
     skip_invalid: bool = False,
-    client: sync.Client | SharedClient | None = None,
+    client: "sync.Client | SharedClient | None" = None,
 ) -> pa.Table:
     """Returns the stored rows of a topic. It creates neither the topic nor a subscription.
 
@@ -90,7 +88,7 @@ def read_sql(
     columns: Mapping[str, str] | None = None,
     skip_invalid: bool = False,
     memory: str | None = None,
-    client: sync.Client | SharedClient | None = None,
+    client: "sync.Client | SharedClient | None" = None,
 ) -> pa.Table:
     """Runs a query over the stored messages of topics, as `magnetar sql` does. Only the result must fit into memory.
 

@@ -4,8 +4,6 @@ Example:
     stream(spark, "clicks").groupBy("page").count()
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any
 

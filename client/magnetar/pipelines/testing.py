@@ -8,8 +8,6 @@ Example:
         assert results == {"suspicious": [{"user_id": 7}]}
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from datetime import date, datetime, time
 from decimal import Decimal

@@ -1,7 +1,5 @@
 """Explains the limits of a client's grants that their table does not show."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:

@@ -3,8 +3,6 @@
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 
 def number_of(number: int, one: str, many: str = "") -> str:
     """Formats a count with its noun, such as "1 ledger" or "2 ledgers". `many` gives an irregular plural."""

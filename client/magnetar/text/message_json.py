@@ -1,7 +1,5 @@
 """Converts messages to JSON objects, in the same form for the terminal and for downloads."""
 
-from __future__ import annotations
-
 import base64
 from typing import TYPE_CHECKING, Any
 

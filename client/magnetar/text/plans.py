@@ -1,7 +1,5 @@
 """Summarises the plan of a rebalance for the command line and the console."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, NamedTuple
 

@@ -3,8 +3,6 @@
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from magnetar.runtime.durations import parse_seconds
 from magnetar.runtime.sizes import BYTES_MAX as BYTES_MAX
 from magnetar.runtime.sizes import UNNAMED_RATE_MIN as UNNAMED_RATE_MIN

@@ -1,7 +1,5 @@
 """Describes the shards of a topic that cannot store messages."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 

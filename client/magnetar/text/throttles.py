@@ -1,7 +1,5 @@
 """Parses and describes the limits on copy rates, and the pace of the bookies' background work."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Literal
 

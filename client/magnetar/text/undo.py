@@ -1,7 +1,5 @@
 """Describes how to undo a change, and how far back that is possible."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Handles deletions for which the metadata store does not respond in time."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 

@@ -1,7 +1,5 @@
 """The base class of stores that change some calls to another store."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Self
 

@@ -1,7 +1,5 @@
 """Lists all keys under a prefix of the metadata store, page by page. A listing either completes or raises."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 

@@ -4,8 +4,6 @@ The store may be working for other brokers meanwhile. A record that is missing h
 must report it as unavailable and never as absent.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress

@@ -17,8 +17,6 @@ The interface covers what etcd v3 and an MVCC table in SQLite have in common. Ev
 Leases and watches are only hints and do not prove ownership. Only a compare inside a transaction is authoritative.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass, field
 from enum import Enum

@@ -3,8 +3,6 @@
 The result is only a hint, because it is no more recent than the store's last response.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Sequence

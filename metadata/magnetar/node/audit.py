@@ -4,8 +4,6 @@ Each line is one JSON object, without payloads or tokens. A repeated rejection o
 a minute with its count, so that a client that keeps retrying cannot fill the disk.
 """
 
-from __future__ import annotations
-
 import collections
 import json
 import os

@@ -7,8 +7,6 @@ whether a client has that permission.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from enum import Enum

@@ -1,7 +1,5 @@
 """Inspects and issues a cluster's certificates. This is the only module that uses the X.509 library."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass

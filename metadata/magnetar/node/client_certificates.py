@@ -4,8 +4,6 @@ Such a certificate proves the principal `cert:NAME` and nothing else. Whatever e
 no operator and no user of a token, because those have other prefixes and other CAs.
 """
 
-from __future__ import annotations
-
 import ssl
 from functools import lru_cache
 from typing import NamedTuple

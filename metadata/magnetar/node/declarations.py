@@ -8,8 +8,6 @@ A handler that caches its response may return it serialized. A handler with a st
 `ServerStream`, and a handler with a stream of requests takes only the `ServerStream`.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ gRPC accepts connections itself and offers no callback for them, and a connectio
 handlers. The limit is therefore applied to the sockets of this process, shortly after they were accepted.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -1,7 +1,5 @@
 """The lifecycle of a server process: it runs on uvloop until signalled, then stops its parts in reverse order."""
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import gc

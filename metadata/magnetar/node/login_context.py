@@ -1,7 +1,5 @@
 """The TLS context of a Kafka or Pulsar port at which clients may present a certificate."""
 
-from __future__ import annotations
-
 import ssl
 
 CLIENT_CA_REMOVED = "a CA was removed from client_ca_file: connect again with a certificate of a remaining CA"

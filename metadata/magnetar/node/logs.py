@@ -4,8 +4,6 @@ A thread writes the lines from a bounded queue. While the queue is full, new lin
 error that repeats is written at most REPEATS_MAX times in REPEAT_WINDOW_S, followed by the number of omitted lines.
 """
 
-from __future__ import annotations
-
 import atexit
 import logging
 import os

@@ -1,7 +1,5 @@
 """Compares a server's memory settings with the limit of its container or service, which is a Linux control group."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path, PurePosixPath

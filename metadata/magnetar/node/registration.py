@@ -7,8 +7,6 @@ expires it, and a store that recovers from an outage resets leases to their full
 process has seen the session end, so it is safe to resume the session.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

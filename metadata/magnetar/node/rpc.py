@@ -6,8 +6,6 @@ translates that exception: to trailing metadata for calls with a single response
 whose response has an `error` field.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Controls who may read /metrics, which reveals topic and subscription names. /livez and /readyz need no permission."""
 
-from __future__ import annotations
-
 import hmac
 from collections.abc import Callable, Iterator
 from copy import copy

@@ -1,7 +1,5 @@
 """The gRPC server of a process: its limits, and the services that every server has."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import resource

@@ -5,8 +5,6 @@ Addresses are `host:port`, where port 0 selects any free port. `settings_loading
 line, the environment and a file.
 """
 
-from __future__ import annotations
-
 import re
 import socket
 from ipaddress import AddressValueError, IPv4Address, IPv6Address

@@ -5,8 +5,6 @@ and a valid form. pydantic-settings is not used, because it would ignore an unkn
 source of a value.
 """
 
-from __future__ import annotations
-
 import difflib
 import tomllib
 from collections.abc import Mapping, Sequence

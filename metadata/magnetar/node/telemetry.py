@@ -3,8 +3,6 @@
 A role may serve additional paths on the same port (see `HttpApi`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socket

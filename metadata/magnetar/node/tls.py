@@ -11,8 +11,6 @@ whether a caller that has connected is still trusted.
 The CA for clients (`client_certificates.py`) is reloaded and checked together with these files.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import ssl

@@ -6,8 +6,6 @@ can send anything. The algorithm must match the provider's key, and is never tak
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from base64 import urlsafe_b64decode

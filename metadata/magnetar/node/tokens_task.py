@@ -5,8 +5,6 @@ reloaded. Because anyone can send a token with a made-up key id, such a reload h
 If the keys cannot be read, the old keys stay in use. A valid document replaces them, even if it has no usable key.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import http.client

@@ -1,7 +1,5 @@
 """Formats counts and lists of problems for operators."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 NAMED_MAX = 3

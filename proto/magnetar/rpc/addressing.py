@@ -4,8 +4,6 @@ An address is not an identity: a tunnel, a load balancer or an old DNS record ca
 travels with the call, so that it costs no round trip, and the wrong server rejects the call before acting on it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 from typing import TypeAlias

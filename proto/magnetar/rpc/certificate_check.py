@@ -1,7 +1,5 @@
 """Finds out whether peers would accept a certificate, by running TLS handshakes with it in memory."""
 
-from __future__ import annotations
-
 import ssl
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Code shared by all of Magnetar's gRPC clients: how they connect, and how they read a server's errors."""
 
-from __future__ import annotations
-
 import time
 from codecs import BOM_UTF8
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 uvicorn's protocol class parses the requests. Its server is not used, because that cannot detect TLS per connection.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ipaddress
 import socket

@@ -3,8 +3,6 @@
 This includes the errors that no task or callback has handled, which asyncio reports through `logging`.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 import warnings

@@ -1,7 +1,5 @@
 """Gives the host `::` the same meaning on every port that gRPC gives it: all addresses of IPv6 and of IPv4."""
 
-from __future__ import annotations
-
 import socket
 
 

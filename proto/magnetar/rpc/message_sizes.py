@@ -6,8 +6,6 @@ policy. Everything that reads or copies a stored message accepts the largest siz
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 DEFAULT_MESSAGE_BYTES = 5 << 20
 LARGEST_MESSAGE_BYTES = 64 << 20
 """The highest value of the policy `max_message_bytes`."""

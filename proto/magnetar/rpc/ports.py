@@ -1,7 +1,5 @@
 """Tries to connect to a server's port, and explains a failure. Only a TLS handshake is sent, if anything."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

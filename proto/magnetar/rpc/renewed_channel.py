@@ -1,7 +1,5 @@
 """Channels that replace their connection: when it leads to the wrong server, or when a certificate is renewed."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable

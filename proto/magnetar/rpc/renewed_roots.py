@@ -5,8 +5,6 @@ renewed CA to `ca.crt` would then not prevent the outage. Which one it tries dep
 no remedy. Clients have no X.509 library, so this module uses `ssl`.
 """
 
-from __future__ import annotations
-
 import math
 import re
 import ssl

@@ -6,8 +6,6 @@ registration take it from this module, and the changelog lists it.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 VERSION = "0.6.0"
 
 

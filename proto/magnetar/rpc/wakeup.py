@@ -1,7 +1,5 @@
 """A lightweight signal on which a task that sends or commits frames waits for more work."""
 
-from __future__ import annotations
-
 import asyncio
 
 

@@ -3,8 +3,6 @@
 Pure: the source of randomness is an argument.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 FIRST_DELAY_S = 0.02

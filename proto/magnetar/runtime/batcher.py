@@ -4,8 +4,6 @@ A request is sent at once while few others are in progress. Otherwise it waits f
 together with the requests that arrive meanwhile. If a batch fails, each of its requests fails with the same error.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Sequence

@@ -1,7 +1,5 @@
 """Maps an asynchronous function over many items with limited concurrency."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 

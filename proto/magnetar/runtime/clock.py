@@ -1,7 +1,5 @@
 """The wall clock, in the unit that records and messages use."""
 
-from __future__ import annotations
-
 import time
 
 

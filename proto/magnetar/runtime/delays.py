@@ -3,8 +3,6 @@
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 PERIOD_S = 30.0

@@ -3,8 +3,6 @@
 Magnetar is not on PyPI, so the command never names the package without its source.
 """
 
-from __future__ import annotations
-
 import json
 import shlex
 import sys

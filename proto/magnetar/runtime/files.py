@@ -1,7 +1,5 @@
 """Makes changes to the file system durable."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -8,8 +8,6 @@ The command line imports this module to print its help, so it must not import pr
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Protects shared work from the cancellation of one caller that waits for it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable
 

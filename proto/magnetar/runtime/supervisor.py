@@ -1,7 +1,5 @@
 """Runs background tasks, so that no failure goes unnoticed and no error ends repeated work."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from dataclasses import dataclass

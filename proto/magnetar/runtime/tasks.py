@@ -1,7 +1,5 @@
 """Keeps track of background tasks and of their cancellation."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine
 from typing import Any, TypeVar

@@ -1,7 +1,5 @@
 """A timeout for responses that does not blame the other side for a busy event loop."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

@@ -4,8 +4,6 @@ The listener belongs to the current context, so it also applies to the tasks tha
 listener, nothing is reported and no timer is set.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -3,8 +3,6 @@
 This is the only module that needs obstore, which takes the credentials from the environment.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import contextmanager, suppress

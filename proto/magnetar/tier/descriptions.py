@@ -1,7 +1,5 @@
 """The JSON objects in a store: the description of a topic, and the file that identifies the cluster."""
 
-from __future__ import annotations
-
 import json
 
 from google.protobuf import json_format

@@ -1,7 +1,5 @@
 """Finds topics in a store without the metadata of their cluster. All functions can raise StoreUnavailable."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import AsyncIterator
 from contextlib import suppress

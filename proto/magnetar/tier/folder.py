@@ -4,8 +4,6 @@ An object is written to a temporary file, synced, and then given its name by a h
 exists. The store has its own threads, so that a network file system that hangs does not block other work.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

@@ -1,7 +1,5 @@
 """Validates the location of an object store, and opens the store."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from urllib.parse import SplitResult, unquote, urlsplit

@@ -15,8 +15,6 @@ Numbers have 20 decimal digits, so that names sort in numeric order. Valid topic
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import re
 from enum import Enum
 from typing import NamedTuple

@@ -8,8 +8,6 @@ The format is big-endian:
 The header's index divides the body into *blocks* of about 256 KiB, which can be read and verified separately.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Iterator, Sequence
 from itertools import pairwise

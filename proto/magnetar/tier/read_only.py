@@ -1,7 +1,5 @@
 """An object store that cannot be changed, for a copy of a cluster that shares the store with its original."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Sequence
 
 from magnetar.tier.store import BrowsableStore, ObjectInfo, StoreUnavailable

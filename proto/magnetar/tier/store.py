@@ -12,8 +12,6 @@ Some stores keep listing a folder after its last object was deleted.
 Callers set the deadlines and do the retries.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Sequence
 from typing import NamedTuple, Protocol
 

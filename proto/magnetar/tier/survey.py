@@ -7,8 +7,6 @@ that is missing above it is a *gap*. If the newest objects are missing, this mod
 metadata record shows that they should exist.
 """
 
-from __future__ import annotations
-
 import asyncio
 from array import array
 from bisect import bisect_left

@@ -5,8 +5,6 @@ batch's buffer without a copy. Arrow's bitmaps have the same bit order as the bi
 first.
 """
 
-from __future__ import annotations
-
 from array import array
 from itertools import accumulate
 

@@ -38,8 +38,6 @@ A decoder checks each number against the available bytes before using it, and ne
 the header. That size is at most BODY_BYTES_MAX.
 """
 
-from __future__ import annotations
-
 import struct
 import sys
 from array import array

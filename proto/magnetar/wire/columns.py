@@ -16,8 +16,6 @@ The only objects that are created per message are the values that the caller rea
 values are sliced from one buffer in C.
 """
 
-from __future__ import annotations
-
 import struct
 import sys
 from array import array

@@ -7,8 +7,6 @@ data as empty data. Each call creates its own zstandard context, because threads
 one takes only 15 microseconds.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 
 import lz4.block

@@ -7,8 +7,6 @@ version, so its computation must never change.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from hashlib import blake2b
 

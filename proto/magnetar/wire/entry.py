@@ -23,8 +23,6 @@ offsets that it covers, and its publish time is that of its last offset. It may 
 Here each message of a batch has an offset, and the selection lists the messages that are present (see `sparse.py`).
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from enum import IntEnum

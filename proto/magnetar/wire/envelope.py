@@ -9,8 +9,6 @@ entry must be identical byte for byte, so the format allows only one encoding: f
 other values are rejected.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import count, repeat

@@ -4,8 +4,6 @@ A filter has one condition for each of some property names. A message matches if
 one of the condition's values. Conditions and values are sorted, so that equal filters compare equal.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any

@@ -13,8 +13,6 @@ The broker itself computes a *checksum* of each payload, so that it notices a re
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from hashlib import blake2b
 from zlib import crc32

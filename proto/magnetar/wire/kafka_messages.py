@@ -19,8 +19,6 @@ Every client sees the i-th message of a batch at the batch's i-th offset, whiche
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import struct
 from array import array
 

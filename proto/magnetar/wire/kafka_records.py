@@ -23,8 +23,6 @@ because it covers neither field.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import operator
 import struct
 from collections.abc import Iterable, Sequence

@@ -7,8 +7,6 @@ compute a wrong offset.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from functools import cache
 

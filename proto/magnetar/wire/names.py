@@ -7,8 +7,6 @@ Pulsar's clients may use any text as a name. `escaped` turns such a text into a 
 digits stand for each byte that a name cannot have. A text that is a plain name stays as it is.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from urllib.parse import unquote

@@ -8,8 +8,6 @@ results must not be taken for duplicates of one another.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Mapping

@@ -17,8 +17,6 @@ them (see `selection.py`). Consumers need these fields only for the original ids
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from itertools import compress

@@ -5,8 +5,6 @@ exactly as many bytes as the batch's message count requires, and no bit is set b
 messages is always written as empty bytes, never as a bitmap of ones. A selection of no messages is a bitmap of zeros.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 from itertools import accumulate, chain, compress, pairwise

@@ -6,8 +6,6 @@ slot, so each partition corresponds to one contiguous range of slots. A message 
 and the producer chooses a slot for its batch.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Sequence
 from itertools import repeat

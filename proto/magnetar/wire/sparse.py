@@ -10,8 +10,6 @@ A *mask* has one byte per message, which is 1 if the message is present.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import gzip
 import re
 from collections.abc import Iterator, Sequence

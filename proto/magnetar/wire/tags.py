@@ -7,8 +7,6 @@ is big-endian:
     tag: id | number u64
 """
 
-from __future__ import annotations
-
 ID_BYTES = 16
 ID_RANDOM_BYTES = 14
 TAG_BYTES = 24

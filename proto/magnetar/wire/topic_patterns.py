@@ -5,8 +5,6 @@ Only the last part of a full name may contain wildcards, so a pattern stays with
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from fnmatch import translate

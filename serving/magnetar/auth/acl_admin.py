@@ -1,7 +1,5 @@
 """Lets native clients list and change the stored ACLs of Kafka's, with the permissions that Kafka's tools need."""
 
-from __future__ import annotations
-
 from dataclasses import asdict, replace
 
 from magnetar.auth.acl_records import AclRecords, needed_to_create, needed_to_manage

@@ -3,8 +3,6 @@
 An ACL's key is derived from all of its fields, so a record never changes, and each write can be repeated.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from hashlib import sha256

@@ -3,8 +3,6 @@
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from magnetar.auth.acls import CLUSTER_NAME, EVERY
 from magnetar.metadata.model.access_records import AclOperation, AclRecord, Action, ResourceType
 from magnetar.wire.names import InvalidName, check_name

@@ -5,8 +5,6 @@ An ACL allows its operation, and the operations that this one implies in Kafka.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 

@@ -8,8 +8,6 @@ No command deletes the record of the mode. If it disappears, the metadata was lo
 and its rule for group ACLs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import defaultdict

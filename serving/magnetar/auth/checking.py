@@ -1,7 +1,5 @@
 """Tells people what a principal may do. The answers come from the same `Permissions` as those of the ports."""
 
-from __future__ import annotations
-
 from dataclasses import asdict, replace
 
 from magnetar.auth.authorizer import AccessView

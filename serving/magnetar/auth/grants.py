@@ -5,8 +5,6 @@ Anything that no grant allows is denied. Grants are purely additive, so their or
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable
 from functools import lru_cache

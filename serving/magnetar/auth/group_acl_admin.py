@@ -1,7 +1,5 @@
 """Lets an operator choose whether group ACLs are required, and reports what depends on that choice."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from dataclasses import replace

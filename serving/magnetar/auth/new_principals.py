@@ -1,7 +1,5 @@
 """Holds back grants, ACLs and limits for the kinds of principals that older brokers could not remove again."""
 
-from __future__ import annotations
-
 from magnetar.catalog.errors import operation_refused
 from magnetar.metadata.cluster.feature_level import feature_blocker
 from magnetar.metadata.model.keyspace import Keyspace

@@ -10,8 +10,6 @@ principal `token:NAME`, and operators list and revoke passwords like other token
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 

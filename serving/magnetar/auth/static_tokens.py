@@ -6,8 +6,6 @@ the token; they prove that they know it (SCRAM). The SCRAM keys are computed onc
 the token's owner knows the secret.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import secrets

@@ -1,7 +1,5 @@
 """Changes the record that has the access mode and the rule for group ACLs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from magnetar.auth.authorizer import AccessView

@@ -9,8 +9,6 @@ nothing to recover.
 requests and follows metadata changes (`changes.py`). The wire protocols reach all this through `broker_api`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable, Sequence

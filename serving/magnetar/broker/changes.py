@@ -6,8 +6,6 @@ leftover work: shards to take over, topic deletions that another broker started,
 scheduled messages) that no broker serves.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 from contextlib import suppress

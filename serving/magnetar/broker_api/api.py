@@ -7,8 +7,6 @@ operation with the request of the native protocol, and translates the `RpcError`
 A protocol uses the shards that it gets here directly, through the modules that `.importlinter` lists.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Container
 from dataclasses import dataclass
 from typing import Protocol, TypeVar

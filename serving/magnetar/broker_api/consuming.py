@@ -4,8 +4,6 @@ Opening can take long, because the broker may have to take over the shard. If th
 its permission meanwhile, the protocol makes `is_opening` false, and the attempt ends without a result.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Sequence
 from typing import Protocol
 

@@ -3,8 +3,6 @@
 A consumer group, as Kafka has them, keeps its offsets at a coordinator instead of in the cursors of a subscription.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass

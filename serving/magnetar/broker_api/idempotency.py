@@ -11,8 +11,6 @@
 A shard that has never seen an idempotency key has neither a table nor a task.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Container, Mapping
 from contextlib import suppress

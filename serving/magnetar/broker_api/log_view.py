@@ -1,7 +1,5 @@
 """Reads a shard for a protocol whose clients keep their own positions, at the client's isolation level."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from magnetar.managed_log.segments.cache import StoredEntry

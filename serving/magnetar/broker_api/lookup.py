@@ -1,7 +1,5 @@
 """Finds the shards that clients ask for, and the brokers that serve them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Protocol
 from zlib import crc32

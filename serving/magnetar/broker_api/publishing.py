@@ -7,8 +7,6 @@
 4. A large batch first waits for one of the `turns`, and keeps it with `hold_turn` once it is appended.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Container, Iterable
 

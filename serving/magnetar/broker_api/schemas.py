@@ -1,7 +1,5 @@
 """Stores the schemas of Pulsar's clients, whose messages name a version of their topic instead of a schema id."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterator
 from contextlib import contextmanager
 

@@ -6,8 +6,6 @@
 4. An operator's *ceiling* for the namespace caps the policy. It also caps dead letters, because clients publish those.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Container
 from contextlib import suppress
 

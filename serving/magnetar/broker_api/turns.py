@@ -14,8 +14,6 @@ A batch is copied several times on its way to the bookies, so its sender waits f
    while the broker has all granted batches and stores none of them, because that is an outage.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field

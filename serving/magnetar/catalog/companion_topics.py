@@ -6,8 +6,6 @@ they are due.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 from magnetar.metadata.model.records import Policy, RetentionPolicy, ShardState, TopicPurpose, TopicRecord

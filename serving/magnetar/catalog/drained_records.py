@@ -7,8 +7,6 @@ a sealed shard writes these records, and the owners of its descendant shards wat
 `shard/subscriptions/lineage.py` explains what the records mean.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Hashable, Iterable, Sequence

@@ -3,8 +3,6 @@
 This is the only module that translates internal exceptions into RPC errors.
 """
 
-from __future__ import annotations
-
 from magnetar.catalog.internal_topics import KAFKA_GROUPS, TRANSACTION_IDS
 from magnetar.ledger.errors import LedgerError
 from magnetar.managed_log.errors import ArchiveDamaged, LogError, LogReleased, OffsetTrimmed

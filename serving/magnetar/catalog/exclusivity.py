@@ -5,8 +5,6 @@ return to shared access, takes a higher epoch. Shards learn the epoch when a pro
 `shard/exclusive_access.py`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The peers and replicated namespaces in the metadata store, and a broker's watched copy of them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ The standby refuses a client for good. During a switch the primary only asks the
 still be undone.
 """
 
-from __future__ import annotations
-
 from magnetar.metadata.model.geo_records import GeoMode, GeoNamespace, GeoPeer, GeoPhase
 from magnetar.node.rpc import RpcError
 from magnetar.v1 import common_pb2

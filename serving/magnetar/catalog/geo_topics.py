@@ -7,8 +7,6 @@ cluster. A topic that is deleted and created again has a new origin.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping
 from dataclasses import replace

@@ -6,8 +6,6 @@ topic has one subscription, which retains the messages that the tables still nee
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from magnetar.metadata.model.records import (

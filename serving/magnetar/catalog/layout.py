@@ -6,8 +6,6 @@ shards that cover the same slots. Both before and after a reshard, every slot be
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise

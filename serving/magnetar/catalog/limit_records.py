@@ -1,7 +1,5 @@
 """The limit policies in the metadata store, and a broker's watched copy of them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from urllib.parse import quote, unquote
 

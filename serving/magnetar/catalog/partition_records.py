@@ -1,7 +1,5 @@
 """Creates topics with partitions, and adds partitions to them. `partitions.py` has the rules."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

@@ -4,8 +4,6 @@ A placement policy sets a topic's ensemble size and quorums, and says whether it
 (*strict* placement) or only should be.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 

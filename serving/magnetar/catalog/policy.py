@@ -10,8 +10,6 @@ in `broker/admin/policies.py`, and to the table in `runtime/policies.py`.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import fields, replace
 from functools import lru_cache

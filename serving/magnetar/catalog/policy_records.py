@@ -1,7 +1,5 @@
 """The records of tenants, namespaces and the cluster's policy in the metadata store, changed by compare-and-set."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from magnetar.catalog.updates import RecordChange, RecordUpdater

@@ -7,8 +7,6 @@ The record of a name is deleted long after its last registration (`broker/topics
 older still can continue, until the name is registered again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from hashlib import blake2b
 from typing import NamedTuple

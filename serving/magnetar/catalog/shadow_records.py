@@ -3,8 +3,6 @@
 Every change compares the namespace's record, so a decision that was made for one role never takes effect in another.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace

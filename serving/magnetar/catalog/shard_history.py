@@ -7,8 +7,6 @@ missing, the *range* of an id decides. The plain ids form one range, and each cl
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from magnetar.metadata.model.records import Reshard, TopicRecord

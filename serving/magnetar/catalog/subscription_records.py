@@ -1,7 +1,5 @@
 """Records of a topic's subscriptions in the metadata store, changed by compare-and-set."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection, Container
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A cache of topic records, kept current by a watch. The absence of a topic is never cached."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from collections.abc import Callable

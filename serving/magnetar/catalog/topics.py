@@ -5,8 +5,6 @@ served. No subscription or producer can be added either, because the transaction
 record has changed.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace

@@ -4,8 +4,6 @@ A read may be stale, so nothing is concluded from it alone. The store also confi
 and that a change was refused because of the current record.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from inspect import isawaitable

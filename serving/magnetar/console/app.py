@@ -3,8 +3,6 @@
 A GET request changes nothing in the cluster. It opens idle shards only to read messages or to preview a change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 from urllib.parse import urlencode
 

@@ -1,7 +1,5 @@
 """Renders pages as HTML, using one template for all pages."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import cache
 from pathlib import Path

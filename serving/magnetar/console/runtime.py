@@ -1,7 +1,5 @@
 """Sets up what the console's web server runs: the clients, the history collector and the pages."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -4,8 +4,6 @@ In the main thread, uvicorn would replace the signal handlers and so break the o
 thread is a daemon, so a console never keeps a process from exiting.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

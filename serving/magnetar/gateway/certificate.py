@@ -1,7 +1,5 @@
 """The certificate of the gateway's two ports. When its files are replaced, the next connection gets the new one."""
 
-from __future__ import annotations
-
 import logging
 import math
 import ssl

@@ -1,7 +1,5 @@
 """Opens the gateway's two ports, and closes everything in order."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Runs a gateway in its own thread with its own event loop, so that a standalone server can include one."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from concurrent.futures import Future

@@ -3,8 +3,6 @@
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Authenticates HTTP requests by a token, sent either as a Bearer token or as the password of Basic authentication."""
 
-from __future__ import annotations
-
 import base64
 import binascii
 from typing import TYPE_CHECKING

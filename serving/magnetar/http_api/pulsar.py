@@ -1,7 +1,5 @@
 """Passes requests for Pulsar's HTTP API to `magnetar.pulsar.admin`, and converts the results to responses."""
 
-from __future__ import annotations
-
 from http import HTTPStatus
 from typing import TYPE_CHECKING
 

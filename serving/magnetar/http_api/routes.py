@@ -3,8 +3,6 @@
 A handler returns a value to encode as JSON, or the bytes of the response.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import uuid

@@ -1,7 +1,5 @@
 """Serves the schema registry's REST API, and converts errors to Confluent's codes."""
 
-from __future__ import annotations
-
 import json
 import re
 import socket

@@ -4,8 +4,6 @@ The port has its own thread and event loop, so that the probes respond while the
 handlers of the two APIs run in the broker's loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ipaddress
 import socket

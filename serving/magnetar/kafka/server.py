@@ -4,8 +4,6 @@ The server accepts connections while the broker is serving. Its address is part 
 every broker advertises the addresses of all brokers to clients.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import Callable, Iterable, Mapping, Sequence

@@ -12,8 +12,6 @@ Nothing is stored. Compaction stops at the end of a segment unless something del
 same segments by starting at the first dirty message.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Callable
 

@@ -27,8 +27,6 @@ Rules:
 4. At most one task runs the transitions above, and only while one is in progress. An idle log has no task.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence

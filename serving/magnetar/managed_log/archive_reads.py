@@ -8,8 +8,6 @@ A missing object is reported as damage. If it were assumed to have been trimmed,
 the shard's record says what was trimmed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from bisect import bisect_left, bisect_right
 from collections import deque

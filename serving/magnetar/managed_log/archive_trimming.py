@@ -7,8 +7,6 @@ This module does the work that needs the object store. `Trimmer` then checks the
 changes. A trim changes only the shard's record. The sweeper deletes the objects later (`broker/tier/sweep.py`).
 """
 
-from __future__ import annotations
-
 from magnetar.managed_log.archive_reads import ArchiveReads
 from magnetar.managed_log.offloading import Header
 from magnetar.managed_log.owned_shard import OwnedShard

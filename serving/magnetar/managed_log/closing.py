@@ -26,8 +26,6 @@ recover when the log is next opened. No broker appends to a shard whose record s
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 

@@ -17,8 +17,6 @@ A batch that cannot be decoded may hold any key, so the round fails at such a ba
 A *removal* takes steps 3 to 5 for the messages that a feature of the shard has chosen, regardless of their keys.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from abc import ABC, abstractmethod

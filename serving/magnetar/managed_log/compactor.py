@@ -9,8 +9,6 @@ A sealed shard also removes the keys that the rounds of its descendants send. Su
 and the shard's own round never read or rewrite the segments at the same time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os

@@ -20,8 +20,6 @@ Rules:
    ledger, which stores the state from memory. The roll's transactions fail if another broker owns the shard.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace

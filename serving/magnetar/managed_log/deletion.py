@@ -5,8 +5,6 @@ removes some ledgers from the shard's record and deletes their records. A crash 
 shard, which the next owner continues to delete.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from magnetar.managed_log.segments.chain import TRIM_SEGMENTS_MAX, drop_oldest

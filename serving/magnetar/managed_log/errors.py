@@ -7,8 +7,6 @@
 - LogDamaged: The stored log contradicts its metadata. An operator has to investigate.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from magnetar.metadata.model.records import Owner

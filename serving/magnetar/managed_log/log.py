@@ -13,8 +13,6 @@
 All metadata changes go through one OwnedShard. An idle log runs no task.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Collection, Mapping, Sequence

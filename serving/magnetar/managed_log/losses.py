@@ -13,8 +13,6 @@ finds this delta in place of that part, and ignores the incomplete snapshot.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from magnetar.managed_log.cursors.codec import NO_CHANGES

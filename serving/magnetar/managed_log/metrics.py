@@ -1,7 +1,5 @@
 """The metrics of compaction, of merging and of tiered storage."""
 
-from __future__ import annotations
-
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 
 

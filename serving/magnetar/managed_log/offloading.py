@@ -6,8 +6,6 @@ it from the bookies while it stays in the archive. `offloading_task.py` has the 
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Protocol

@@ -14,8 +14,6 @@
 of this runs in the background, so that appends, takeovers and trims never wait for the store.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import replace

@@ -5,8 +5,6 @@ so components never overwrite each other's changes. Any component that finds tha
 calls `release`. Only the first call has an effect.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress

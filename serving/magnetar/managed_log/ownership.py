@@ -3,8 +3,6 @@
 `closing.py` lists the ways in which a log can end.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

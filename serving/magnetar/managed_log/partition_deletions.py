@@ -8,8 +8,6 @@ A request to delete messages cannot wait that long. It records their time and hi
 comparison continues, and the time is withdrawn if that succeeds.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from dataclasses import replace

@@ -21,8 +21,6 @@ belongs to the new owner. State that the previous owner sent with the hand-off (
 from bookies.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass, replace

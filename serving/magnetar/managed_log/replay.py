@@ -11,8 +11,6 @@ broker's writes.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 BATCH_BYTES = 2048
 """Replaying one batch takes about as long as reading this many bytes, because batches are parsed one by one."""
 

@@ -6,8 +6,6 @@ for catch-up reads. Nothing beyond the end of the log, which is the last confirm
 Reading ahead, compaction and offloading give way to the broker's live traffic (see `ledger/priority.py`).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Awaitable, Callable

@@ -1,7 +1,5 @@
 """The configurable limits of a shard's log."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

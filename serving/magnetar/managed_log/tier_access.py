@@ -4,8 +4,6 @@ Reads for consumers have their own connections, so that they never wait for uplo
 object store or the metadata store until a shard or an operator uses tiered storage.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence

@@ -1,7 +1,5 @@
 """Reads a log from the bookies if possible, and otherwise from the object store."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

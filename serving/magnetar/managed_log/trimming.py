@@ -27,8 +27,6 @@
 10. A merged segment loses its oldest part by the same rules, but keeps its ledger (`cutting/cuts.py`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial

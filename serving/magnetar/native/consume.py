@@ -17,8 +17,6 @@ Rules:
 3. When a stream closes, its consumers are detached and their unacknowledged messages go to other consumers.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Container, Coroutine, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The first exchange of a stream: client and broker agree on a protocol version."""
 
-from __future__ import annotations
-
 from magnetar.broker_api.api import BrokerApi
 from magnetar.metadata.model.levels import DELIVERY
 from magnetar.node.rpc import RpcError, ServerStream

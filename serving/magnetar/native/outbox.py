@@ -16,8 +16,6 @@ Rules:
    client would consider the shard fully read.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from enum import IntEnum

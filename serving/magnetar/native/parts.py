@@ -11,8 +11,6 @@ cannot be sliced for another reason, is delivered whole, and the consumer report
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Sequence
 from itertools import accumulate

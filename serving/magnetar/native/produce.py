@@ -21,8 +21,6 @@ Rules:
 6. A client asks for a turn before it sends a large batch (`broker_api/turns.py`). Its other handles continue.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
 from contextlib import suppress

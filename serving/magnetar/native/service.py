@@ -1,7 +1,5 @@
 """Declares the streams of the native protocol, and runs a session for each of them."""
 
-from __future__ import annotations
-
 from magnetar.broker_api.api import BrokerApi
 from magnetar.metadata.model.levels import DELIVERY
 from magnetar.native.consume import ConsumeSession

@@ -4,8 +4,6 @@ Records and messages identify brokers by their registered address. Each call loo
 currently has, so TLS can be enabled on one server at a time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from magnetar.node.authorization import PortKind

@@ -1,7 +1,5 @@
 """A broker's watch-based view of the cluster: live brokers, drained brokers and shard owners. It may be stale."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Protocol

@@ -13,8 +13,6 @@ metrics see all shards. Clients stay attached to a dormant shard and notice noth
 Nothing is deleted in a dormant shard, so a missed reason to wake can only delay a deletion.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import math

@@ -4,8 +4,6 @@ The information comes from watches and may be stale. Closed ledgers are copied o
 copied, so the brokers that own their shards must close them first.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from magnetar.ledger.transport.bookie_rpc import Bookies

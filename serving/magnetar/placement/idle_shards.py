@@ -9,8 +9,6 @@ it. A stopping broker hands off idle shards only if its shutdown takes more than
 soon enough when its session ends.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Callable

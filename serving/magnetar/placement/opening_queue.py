@@ -9,8 +9,6 @@ their requests to bookies time out and are repeated. Each slow opening therefore
 opening raises it again.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 

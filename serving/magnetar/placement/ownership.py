@@ -26,8 +26,6 @@ consumer that reports an unknown seek. Without an open ledger, it checks the sha
 a read can be stale.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable, Iterable, Sequence

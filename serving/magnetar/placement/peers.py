@@ -1,7 +1,5 @@
 """Calls from one broker to another. They use the same services as clients do, and have a timeout."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from collections.abc import Callable

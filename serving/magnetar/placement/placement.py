@@ -1,7 +1,5 @@
 """Assembles the components that decide which broker serves a shard, and that move, split and merge shards."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Awaitable, Callable
 from functools import partial

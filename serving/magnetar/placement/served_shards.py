@@ -6,8 +6,6 @@ that another broker is about to hand off counts as opening from the moment it is
 on this broker.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import math

@@ -36,8 +36,6 @@ Interleavings:
   row.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Coroutine, Iterable, Iterator

@@ -10,8 +10,6 @@ A shard is examined in every round if its topic has a rule other than retention,
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 

@@ -19,8 +19,6 @@ shard's id, and the last 6 bits count the losses.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from magnetar.metadata.model.records import EPOCHS_SKIPPED, LostTail, ShardRecord

@@ -3,8 +3,6 @@
 Its address is part of the broker's registration, because a lookup at any broker names the owner of a partition.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import replace

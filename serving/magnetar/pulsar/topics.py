@@ -10,8 +10,6 @@
 5. A non-persistent topic is an ordinary topic that is created with a short TTL.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Knows the producers and consumers that Pulsar's clients have at a shard, so that they can be made to reconnect."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from magnetar.shard.shard import ServedShard

@@ -4,8 +4,6 @@ A consumer starts at the latest message of a new topic, so it misses whatever is
 topic. Clients subscribe to every name that they are sent, so the broker has to apply the pattern.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The bookie role: a storage node in a process of its own."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The broker role: a broker in its own process, which uses bookies in other processes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The files of a cluster's CA, and of the certificates that it issues."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Sequence

@@ -4,8 +4,6 @@
 `end_with_parent` in each server process.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import signal

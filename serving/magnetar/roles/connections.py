@@ -1,7 +1,5 @@
 """Connects a server process to the bookies of its cluster, using TLS if both sides have a TLS port."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """The identity provider whose tokens a broker accepts, if one is configured."""
 
-from __future__ import annotations
-
 from prometheus_client import CollectorRegistry
 
 from magnetar.node.authorization import Authenticate

@@ -1,7 +1,5 @@
 """Keeps the record by which others can tell that this broker has crashed (`metadata/cluster/last_seen.py`)."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

@@ -3,8 +3,6 @@
 The library is imported only then, and in a thread, so that brokers start faster and never block on the import.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Sequence

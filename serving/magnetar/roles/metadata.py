@@ -1,7 +1,5 @@
 """The metadata role: a metadata store with etcd's API in a process of its own."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from magnetar.metadata.server.server import MetadataServer

@@ -1,7 +1,5 @@
 """Implements `magnetar cluster backup` and `restore`, which connect to the metadata store rather than to a broker."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

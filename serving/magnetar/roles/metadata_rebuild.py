@@ -1,7 +1,5 @@
 """Implements `magnetar cluster restore --from-bookies`, for bookies on the network or in a standalone directory."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, closing

@@ -1,7 +1,5 @@
 """The certificate of a role process. It is checked at startup, and its files are watched while the process runs."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Connects a broker to the brokers of another cluster, using the client library's transport."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from pathlib import Path

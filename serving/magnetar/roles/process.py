@@ -1,7 +1,5 @@
 """What all role processes share: settings, signals, HTTP, joining a cluster, and the order of start and stop."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import ssl

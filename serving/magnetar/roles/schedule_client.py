@@ -5,8 +5,6 @@ name. Opening that name fences the producers of earlier owners, and messages tha
 numbers are stored only once.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Tells automatic balancing, which runs in a bookie, how long the policies of topics keep segments on bookies."""
 
-from __future__ import annotations
-
 from magnetar.catalog.placement import TOPICS_PER_PAGE
 from magnetar.catalog.policy import rules_of
 from magnetar.catalog.policy_records import PolicyRecords

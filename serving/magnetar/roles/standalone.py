@@ -1,7 +1,5 @@
 """The standalone server: a metadata store, bookies and a broker in one process."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

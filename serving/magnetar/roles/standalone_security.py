@@ -9,8 +9,6 @@ The server renews the certificate and the token itself, long before they expire.
 is missing, the next start grants the administrator's permissions again.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta

@@ -1,7 +1,5 @@
 """Tells systemd that a server has started, as units with `Type=notify` expect (see sd_notify(3))."""
 
-from __future__ import annotations
-
 import os
 import socket
 from contextlib import suppress

@@ -4,8 +4,6 @@ The bookie serves nothing else, and neither registers nor opens its entries. It 
 cluster again.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack, closing, suppress
 from dataclasses import dataclass

@@ -12,8 +12,6 @@ Workers are newly executed processes, because forking does not work once gRPC ha
 (setsid), so Ctrl-C reaches only the supervisor. Workers exit when the supervisor is killed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

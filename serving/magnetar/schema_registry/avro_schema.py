@@ -6,8 +6,6 @@ minutes for a record with many fields and identifies fields by number.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Collection, Iterable
 from typing import Any

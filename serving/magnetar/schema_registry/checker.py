@@ -1,7 +1,5 @@
 """Parses, compiles and compares schemas in a limited number of threads, so that the event loop keeps running."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 from collections.abc import Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Determines which earlier versions a new schema must be compatible with, and whether it is."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from magnetar.metadata.model.schema_records import Compatibility, SchemaType

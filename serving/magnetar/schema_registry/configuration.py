@@ -1,7 +1,5 @@
 """Reads and changes the compatibility levels and the modes of subjects. The subject "" stands for the cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from magnetar.metadata.model.levels import SCHEMA_MODES, SCHEMAS

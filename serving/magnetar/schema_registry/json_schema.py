@@ -13,8 +13,6 @@ reference must be identical in both schemas.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Lets serializers use known schemas while the metadata store is unavailable."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass

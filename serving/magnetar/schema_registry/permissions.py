@@ -1,7 +1,5 @@
 """Applies the permissions on topics to subjects and to schema ids."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 
 from magnetar.auth.authorizer import AccessView

@@ -1,7 +1,5 @@
 """Validates Protobuf schemas, and checks whether data written with one schema can be read with another."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Writes a descriptor as the text of a `.proto` file, because Kafka's serialisers for Python send only descriptors."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any

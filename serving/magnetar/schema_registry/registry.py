@@ -8,8 +8,6 @@
 3. A version cannot be deleted while another subject references it.
 """
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import AsyncIterator, Collection, Container, Mapping, Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Lets only the primary change the subjects of a namespace that is replicated to another cluster."""
 
-from __future__ import annotations
-
 from magnetar.catalog.geo_records import namespace_of
 from magnetar.metadata.model.geo_codec import decode_namespace, decode_peer
 from magnetar.metadata.model.geo_records import GeoPhase

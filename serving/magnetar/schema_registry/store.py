@@ -5,8 +5,6 @@ a compare-and-set on the counter, so only one of two concurrent transactions suc
 to reference a version while another broker deletes it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Container, Iterable, Mapping
 from dataclasses import dataclass, field, replace

@@ -7,8 +7,6 @@ with `_` in place of each character that a topic name cannot have.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import re
 from urllib.parse import quote, unquote
 

@@ -15,8 +15,6 @@ Pulsar's producers take single shards, and only for as long as they stay open. `
 without the topic's record, so that later owners can recognize a producer that has been replaced.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

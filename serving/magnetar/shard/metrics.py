@@ -1,8 +1,6 @@
 """Broker metrics. Label cardinality is bounded: only the metrics of lag, pauses and limits are labelled by topic,
 and only for a limited number of subscriptions."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 

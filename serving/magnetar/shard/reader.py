@@ -13,8 +13,6 @@ broker reports this only after the reader has granted credit. The reader grants 
 ancestors.
 """
 
-from __future__ import annotations
-
 import asyncio
 from bisect import bisect_right
 from collections.abc import Callable, Sequence

@@ -5,8 +5,6 @@ decisions itself. The producer table, which detects duplicate batches, is rebuil
 From then on, each group of batches that becomes durable is first added to the table and then reported to its producers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Collection, Container, Iterable, Mapping, Sequence

@@ -9,8 +9,6 @@
    then acknowledged in the topic's only subscription, and trimming frees them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections import Counter, deque

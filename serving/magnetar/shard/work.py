@@ -1,7 +1,5 @@
 """The work that features attach to a served shard, such as its scheduler or its link to a peer cluster."""
 
-from __future__ import annotations
-
 from typing import TypeVar, cast
 
 

@@ -5,8 +5,6 @@ topic, and the broker that owns the shard is the id's coordinator. The coordinat
 whole shard, because it would otherwise mistake an id that it has not read yet for an id that has expired.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable

@@ -14,8 +14,6 @@ Rules:
    to be cleared.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

@@ -7,8 +7,6 @@ transaction whose outcome it does not receive. That request makes the coordinato
 every transaction ends without an operator.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Collection
 from dataclasses import dataclass

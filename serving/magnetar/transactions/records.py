@@ -8,8 +8,6 @@ A native client does not announce its transactions. The coordinator learns of on
 participant asks about it. One write may therefore open and decide a transaction.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from enum import Enum

@@ -4,8 +4,6 @@ A stored decision is final, so any coordinator may report it. Only the current c
 transaction is forgotten, because a former coordinator does not know the transactions that began after it was replaced.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import replace
 

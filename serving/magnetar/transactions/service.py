@@ -12,8 +12,6 @@
 5. A participant that receives no outcome asks the coordinator for it (`participants.py`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable

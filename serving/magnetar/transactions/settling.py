@@ -4,8 +4,6 @@ The coordinator may forget an outcome only when no participant needs it. It ther
 the participant has stored the outcome, or the metadata store proves that the participant's shard no longer exists.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Collection

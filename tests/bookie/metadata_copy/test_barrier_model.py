@@ -5,8 +5,6 @@ B, as the last step of a cursor roll does. Bookies copy revisions one by one, an
 state, the store may be lost together with any one bookie. The newest remaining copy must then find what was confirmed.
 """
 
-from __future__ import annotations
-
 from itertools import combinations
 from typing import NamedTuple
 

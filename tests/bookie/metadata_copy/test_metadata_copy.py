@@ -1,7 +1,5 @@
 """A bookie's copy equals the store at one revision, keeps a history, and survives the loss of the store."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from contextlib import suppress

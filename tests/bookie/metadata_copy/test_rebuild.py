@@ -1,7 +1,5 @@
 """The barrier and the rebuild, with a broker and three bookies in this process."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import suppress

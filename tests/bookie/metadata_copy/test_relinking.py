@@ -1,7 +1,5 @@
 """Bookies whose copies have different ages relink a restored shard at the same time."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import pairwise
 from random import Random

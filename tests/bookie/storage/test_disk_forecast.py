@@ -1,7 +1,5 @@
 """When a disk will be full."""
 
-from __future__ import annotations
-
 import pytest
 
 from magnetar.bookie.storage.disk_forecast import STEP_S, STEPS_MAX, STEPS_MIN, DiskForecast

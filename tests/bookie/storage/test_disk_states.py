@@ -1,7 +1,5 @@
 """A disk that fills up: when the bookie is read-only, which adds it still accepts, and when it is writable again."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """One contract for every entry store: committed groups survive a crash, and nothing else is returned."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path

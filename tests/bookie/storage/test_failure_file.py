@@ -1,7 +1,5 @@
 """A bookie that could not trust its disk stays down until an operator has looked."""
 
-from __future__ import annotations
-
 import errno
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The store on a real file system that another program fills. `FILL_ROUNDS` and `SEED` vary the random histories."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

@@ -3,8 +3,6 @@
 Each history begins in the layout of earlier releases, so its store has both layouts. EXAMPLES_FACTOR adds seeds.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -1,7 +1,5 @@
 """The pure parts of the layout with generations: its stored format, runs, and the choice of extents to rewrite."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

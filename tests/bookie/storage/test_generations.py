@@ -1,7 +1,5 @@
 """The layout with generations on real RocksDB: what it writes, how it frees space, and how it meets damage."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Which directory may start as which bookie, and how a bookie with an incomplete store answers."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Log writes have priority over flushes, as long as memtables have room."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from pathlib import Path

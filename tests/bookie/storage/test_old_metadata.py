@@ -1,7 +1,5 @@
 """A bookie refuses a metadata store that has returned to a snapshot, until that snapshot is properly restored."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The store detects a damaged disk: it refuses to open, is incomplete, or answers "unknown", and never "not there"."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

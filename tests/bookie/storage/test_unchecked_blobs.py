@@ -1,7 +1,5 @@
 """Reads that skip RocksDB's checksum of blobs never serve a damaged entry and never make a stored entry look absent."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A write-ahead log in its own directory survives crashes and moves, and its loss is never overlooked."""
 
-from __future__ import annotations
-
 import random
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A release that has no `wal_dir` never opens a store without its log, and what it writes survives an upgrade."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Two of three disks are lost for good: health names the command, and the topic goes on when the loss is accepted."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

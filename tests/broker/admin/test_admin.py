@@ -1,7 +1,5 @@
 """The admin service over real gRPC."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace

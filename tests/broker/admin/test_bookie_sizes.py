@@ -1,7 +1,5 @@
 """A bookie's size is marked as incomplete while one of its open segments cannot be counted."""
 
-from __future__ import annotations
-
 from magnetar.client import connect
 from testing.broker_world import PATIENCE_S
 

@@ -1,7 +1,5 @@
 """Bookies are listed, drained and removed. An order that would cost copies is refused, a dry run changes nothing."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from typing import Any
 

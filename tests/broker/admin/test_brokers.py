@@ -1,7 +1,5 @@
 """Brokers are listed from their records."""
 
-from __future__ import annotations
-
 from magnetar.broker.admin.brokers import BrokerAdmin
 from magnetar.metadata.model.codec import encode_broker
 from magnetar.metadata.model.keyspace import Keyspace

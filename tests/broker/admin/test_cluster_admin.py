@@ -1,7 +1,5 @@
 """Administration of a cluster: any broker answers, also for shards that others serve."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """The admin API that pauses and limits a subscription: who may use it, what it refuses, and what it warns of."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 

@@ -1,7 +1,5 @@
 """`client.admin.subscriptions.explain` with real brokers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 

@@ -1,7 +1,5 @@
 """The level of a cluster, as an operator sees and raises it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from magnetar.broker.broker import Broker

@@ -1,7 +1,5 @@
 """Programs that run while an operator raises the cluster's level."""
 
-from __future__ import annotations
-
 from magnetar.client import EARLIEST, connect
 from magnetar.metadata.store import Delete
 from testing.broker_world import KEYSPACE, PATIENCE_S, TOPIC, Cluster, eventually

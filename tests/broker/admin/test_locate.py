@@ -1,7 +1,5 @@
 """`client.admin.subscriptions.locate` with real brokers."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Storage usage, the subscription search, broker details and recent rates."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

@@ -1,7 +1,5 @@
 """Policies of topics, namespaces and the cluster, through the client."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """The settings of repair, and the copies that it still has to make."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """Requests of administration that a client sends again because their answers were lost or came too late."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from typing import Any
 

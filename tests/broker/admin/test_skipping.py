@@ -1,7 +1,5 @@
 """`client.admin.subscriptions.peek` and `skip` with real brokers."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from datetime import UTC, datetime, timedelta
 from typing import Any

@@ -1,7 +1,5 @@
 """`client.admin.cluster.traffic`: what is busy, and what keeps the space."""
 
-from __future__ import annotations
-
 import asyncio
 
 from magnetar.broker.admin.traffic import traffic_of

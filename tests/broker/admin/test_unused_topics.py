@@ -1,7 +1,5 @@
 """`topics create` after a program has used the topic."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 import pytest

@@ -1,7 +1,5 @@
 """The health of a cluster, judged by its records."""
 
-from __future__ import annotations
-
 import pytest
 
 from magnetar.broker.health.checks import (

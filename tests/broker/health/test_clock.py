@@ -1,7 +1,5 @@
 """A broker that cannot trust its clock deletes nothing by age."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 import pytest

@@ -1,7 +1,5 @@
 """A background task that keeps failing is retried, and makes the cluster unhealthy until it recovers."""
 
-from __future__ import annotations
-
 import jwt
 import pytest
 from cryptography.hazmat.primitives.asymmetric import ec

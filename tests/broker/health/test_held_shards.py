@@ -1,7 +1,5 @@
 """Subscriptions that do not consume a shard after it was split or merged are reported."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

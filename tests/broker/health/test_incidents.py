@@ -1,7 +1,5 @@
 """Problems are grouped by their cause, and a problem with another cause stays visible."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Brokers that Kafka clients cannot reach are named."""
 
-from __future__ import annotations
-
 from magnetar.broker.health.checks import without_kafka_port
 from magnetar.metadata.model.records import BrokerRegistration
 

@@ -1,7 +1,5 @@
 """Health warns weeks before the metadata store is full."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Any

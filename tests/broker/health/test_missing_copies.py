@@ -1,7 +1,5 @@
 """What real brokers and bookies report and do when segments have fewer copies than their policy demands."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

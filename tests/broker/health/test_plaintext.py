@@ -1,7 +1,5 @@
 """Which servers are not encrypted yet, and who says so."""
 
-from __future__ import annotations
-
 from prometheus_client import CollectorRegistry
 
 from magnetar.broker.health.plaintext import NAMED_MAX, plain_links, plain_metadata_ports, plain_ports

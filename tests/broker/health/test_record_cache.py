@@ -1,7 +1,5 @@
 """Cached records give the same health as the store, and never hide a lost server."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 

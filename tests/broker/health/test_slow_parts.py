@@ -1,7 +1,5 @@
 """A slow disk or link is named although messages are still stored."""
 
-from __future__ import annotations
-
 import pytest
 
 from magnetar.broker.health.slow_parts import late_bookies, slow_parts

@@ -1,7 +1,5 @@
 """A subscription that delivers nothing without a reason is counted and woken."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

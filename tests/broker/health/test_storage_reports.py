@@ -1,7 +1,5 @@
 """Health means that a message can be stored: records alone do not show it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from magnetar.broker.broker import Broker

@@ -1,7 +1,5 @@
 """Health warns in advance of shared hosts and of data that would not fit, and names the disk that is full."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Operators give rights and tokens; brokers apply them to every caller."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

@@ -1,7 +1,5 @@
 """A broker that cannot read the tokens and grants stops trusting them."""
 
-from __future__ import annotations
-
 import asyncio
 
 from magnetar.auth.authorizer import OUTDATED

@@ -1,7 +1,5 @@
 """A caller who has rights on one tenant's topics only meets a broker."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable
 
 import pytest

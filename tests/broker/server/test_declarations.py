@@ -1,7 +1,5 @@
 """What the declarations of a broker's RPC methods say about their types and about the audit log."""
 
-from __future__ import annotations
-
 import json
 import typing
 

@@ -1,7 +1,5 @@
 """Users of an identity provider meet a broker that enforces access."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path

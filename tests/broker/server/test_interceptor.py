@@ -1,7 +1,5 @@
 """What every call of a broker has in common."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import grpc.aio

@@ -1,7 +1,5 @@
 """A broker imports the client library in one thread at a time, because concurrent imports of it fail."""
 
-from __future__ import annotations
-
 import pytest
 
 from magnetar.roles import late_imports

@@ -1,7 +1,5 @@
 """Brokers that use TLS among themselves, beside others that do not yet."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import UTC, datetime, timedelta
 from pathlib import Path

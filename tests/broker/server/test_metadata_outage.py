@@ -1,7 +1,5 @@
 """Clients that connect while the metadata store is unavailable."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """A broker that listens on every interface names no address: each client stays at the one by which it came."""
 
-from __future__ import annotations
-
 import pytest
 
 from magnetar.broker.server import listeners as ports_module

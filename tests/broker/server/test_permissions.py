@@ -1,7 +1,5 @@
 """Every method of every server, called by every kind of caller: exactly those get in that should."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A name that does not exist is answered with the one that was probably meant, whatever the number of names."""
 
-from __future__ import annotations
-
 import pytest
 
 from magnetar.broker.server.similar_names import FEW_TOPICS, PAGE_NAMES, SimilarNames, nearest, nearest_topic

@@ -1,7 +1,5 @@
 """Metrics, health and `why` show a subscription's pause and limits, also without consumers and with closed shards."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

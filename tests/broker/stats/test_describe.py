@@ -1,7 +1,5 @@
 """Descriptions of ledgers that change while they are read."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any

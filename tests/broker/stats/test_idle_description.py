@@ -1,7 +1,5 @@
 """Looking at topics opens no idle shard."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Consumer lag, as metrics show it and as the health of the cluster reports it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """The list of bookies counts what they store in open ledgers, whichever broker writes them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from magnetar.broker.broker import Broker

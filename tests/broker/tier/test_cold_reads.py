@@ -1,7 +1,5 @@
 """Consumers read archived messages like any others, and a store that fails makes no one skip or wait needlessly."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 

@@ -1,7 +1,5 @@
 """Choosing, pausing and moving the store, and the policies and Kafka settings that use it."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from datetime import timedelta
 

@@ -1,7 +1,5 @@
 """Retention trims the archive, and the sweeper deletes only what this cluster gave up a day ago."""
 
-from __future__ import annotations
-
 import pytest
 
 from magnetar.client import OrderRefused

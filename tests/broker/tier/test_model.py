@@ -8,8 +8,6 @@ day that a marker needs to become old. Two rules must hold:
 2. There is no conflict unless there is a copy.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator
 from typing import NamedTuple

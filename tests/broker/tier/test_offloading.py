@@ -1,7 +1,5 @@
 """Segments are uploaded and evicted without losing a message, whatever the store does."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

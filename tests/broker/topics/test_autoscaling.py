@@ -1,7 +1,5 @@
 """A busy topic splits and a quiet one merges by itself; producers and consumers notice nothing."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """The deletion of a topic, against others that delete it or use its name again."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A message with an idempotency key is stored once within its topic's window, whatever happens to the topic."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import pickle

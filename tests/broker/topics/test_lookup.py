@@ -1,7 +1,5 @@
 """Resolving topics, watching layouts, registering producers, over real gRPC."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Topics with partitions, over the administration API."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from datetime import timedelta
 

@@ -1,7 +1,5 @@
 """Which topics a client is sent that watches patterns."""
 
-from __future__ import annotations
-
 from magnetar.broker.topics.patterns import TOPICS_MAX, MatchingTopics, News
 from magnetar.wire.topic_patterns import TopicPatterns
 

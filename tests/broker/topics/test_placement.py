@@ -1,7 +1,5 @@
 """Policies choose the quorums of a topic's ledgers, and strict placement protects them against the loss of a rack."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager

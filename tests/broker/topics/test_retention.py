@@ -1,7 +1,5 @@
 """What topics keep, as their policies say: through the client, and at a new owner."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from contextlib import suppress

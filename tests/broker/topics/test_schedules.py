@@ -1,7 +1,5 @@
 """Messages with a due time, from the client to the topic, through brokers that come and go."""
 
-from __future__ import annotations
-
 import asyncio
 import struct
 from collections.abc import AsyncIterator, Mapping

@@ -1,7 +1,5 @@
 """A sequence number that an earlier producer with the same name skipped is refused, and a stored one is confirmed."""
 
-from __future__ import annotations
-
 import pytest
 
 from magnetar.client import LATEST, InvalidArgument, PartlyStored, connect

@@ -1,7 +1,5 @@
 """The records of unused producer names are deleted, and that neither stops nor unfences a producer."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

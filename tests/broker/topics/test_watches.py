@@ -1,7 +1,5 @@
 """Watching topics by patterns, over real gRPC."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Restarts, seeks and restores keep a subscription's newest pause and limits."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from magnetar.client import EARLIEST, LATEST

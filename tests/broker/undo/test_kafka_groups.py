@@ -1,7 +1,5 @@
 """Kafka groups continue where they were in a topic whose deletion is undone."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

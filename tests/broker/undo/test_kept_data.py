@@ -1,7 +1,5 @@
 """How long bookies keep deleted data, how they report it, and how it is erased."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

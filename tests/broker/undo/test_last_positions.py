@@ -1,7 +1,5 @@
 """Undoing a deletion repeats no work that was finished between the restored time and the deletion."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import pytest

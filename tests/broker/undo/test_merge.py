@@ -1,7 +1,5 @@
 """A deletion is undone although clients have created the topic again, and those clients keep running."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import count
 

@@ -1,7 +1,5 @@
 """One subscription gets back exactly the messages that it has lost, and no other consumer notices."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -3,8 +3,6 @@
 For example, a client that loses its connection repeats its restore at another broker, while the first attempt runs.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """A pipeline whose topics were deleted, restored or created again neither repeats rows nor loses results silently."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

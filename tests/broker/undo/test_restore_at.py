@@ -1,7 +1,5 @@
 """A topic is restored to an earlier time, whatever has happened to it since."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from contextlib import suppress

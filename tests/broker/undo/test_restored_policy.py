@@ -1,7 +1,5 @@
 """Both kinds of restore keep every setting of a topic's policy, or report it with its former value."""
 
-from __future__ import annotations
-
 import pytest
 
 from magnetar.runtime.policies import POLICIES

@@ -1,7 +1,5 @@
 """A topic whose deletion is undone still knows its producers, and the ids of its scheduled messages."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """A restore leaves the last part of each disk to live writes, and gives way to a cancellation or an erasure."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """What waits too long in the buffer of a queue consumer goes to another one."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

@@ -1,7 +1,5 @@
 """A changed retention applies to the next deletion, without waiting for the broker's periodic round."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Clients that go on while the metadata of their cluster is restored from a backup."""
 
-from __future__ import annotations
-
 from magnetar.client import EARLIEST, connect
 from magnetar.metadata.cluster.backup import restored
 from magnetar.metadata.store import Delete, Put

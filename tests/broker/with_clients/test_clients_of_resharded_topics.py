@@ -1,7 +1,5 @@
 """Clients of a topic whose shards split and merge while it is used: each message once, each key in order, no error."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Clients with tokens meet a broker that knows some of them, and forgets one."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator

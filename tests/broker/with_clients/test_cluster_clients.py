@@ -1,7 +1,5 @@
 """Clients of several brokers, through crashes and hand-offs: each message once, each key in order, no error."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import defaultdict

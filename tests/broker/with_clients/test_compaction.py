@@ -1,7 +1,5 @@
 """Compacted topics, tombstones and table views, through the native client."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator

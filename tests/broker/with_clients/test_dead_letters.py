@@ -1,7 +1,5 @@
 """Messages of a queue that are given up: copied once to their dead letter topic, through crashes and seeks."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any, NoReturn

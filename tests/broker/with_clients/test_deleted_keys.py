@@ -1,7 +1,5 @@
 """A deleted key stays deleted in a topic that is not compacted."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import AsyncIterator
 

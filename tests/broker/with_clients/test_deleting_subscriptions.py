@@ -1,7 +1,5 @@
 """A subscription is deleted while one of its shards moves to another broker."""
 
-from __future__ import annotations
-
 from magnetar.client import connect
 from magnetar.managed_log.errors import LogReleased, Released
 from magnetar.shard.shard import ServedShard

@@ -1,7 +1,5 @@
 """Clients with TLS meet a cluster of several brokers; clients and servers that do not fit together say why."""
 
-from __future__ import annotations
-
 import time
 from datetime import UTC, datetime, timedelta
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A broker ends no ledger without a reason, and keeps nothing of the ledgers that it has ended."""
 
-from __future__ import annotations
-
 import gc
 
 from magnetar.client import connect

@@ -1,7 +1,5 @@
 """One producer takes a topic over, and all other producers are fenced."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from datetime import timedelta

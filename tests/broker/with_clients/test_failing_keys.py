@@ -1,7 +1,5 @@
 """Queues with several topics, ordered keys and dead letters, while shards are split and their owner dies."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from contextlib import AsyncExitStack

@@ -1,7 +1,5 @@
 """A subscription with a filter delivers exactly the matching messages, and the others hold nothing up."""
 
-from __future__ import annotations
-
 import asyncio
 import enum
 import random

@@ -1,7 +1,5 @@
 """Every kind of handler runs generated sequences of actions. Exactly the jobs that it has not finished must remain."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A busy key, a failing message or a new standby does not disturb the rest of a subscription."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Cancelled and postponed messages, the id that a message keeps in its copies, and the test utilities that wait."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 

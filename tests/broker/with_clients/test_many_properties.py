@@ -1,7 +1,5 @@
 """`send_many` with properties."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 import pytest

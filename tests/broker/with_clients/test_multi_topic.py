@@ -1,7 +1,5 @@
 """Consumers of several topics, named or matched by patterns."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator

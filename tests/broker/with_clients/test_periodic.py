@@ -1,7 +1,5 @@
 """Periodic messages are stored once for each time, however many instances publish them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator

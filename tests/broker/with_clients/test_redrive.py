@@ -1,7 +1,5 @@
 """Dead letters that are published again: once, and only for the subscription in which they failed."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from unittest.mock import patch
 

@@ -1,7 +1,5 @@
 """A replaced filter keeps the subscription's position, and consumers that name the former one keep running."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

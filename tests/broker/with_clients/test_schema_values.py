@@ -1,7 +1,5 @@
 """Native clients send and receive values with schemas."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

@@ -1,7 +1,5 @@
 """A redrive of some dead letters leaves the others waiting, and each is republished once in the end."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

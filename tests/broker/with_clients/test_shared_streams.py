@@ -1,7 +1,5 @@
 """Consumers of a stream share its shards. Each shard moves in order, and loses nothing."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """No split leaves a shard without a place under a queue's concurrency limit."""
 
-from __future__ import annotations
-
 import pytest
 
 from magnetar.client import EARLIEST, LATEST, OrderRefused, connect

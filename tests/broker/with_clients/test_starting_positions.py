@@ -1,7 +1,5 @@
 """Consumers and readers that begin at messages, with a real broker."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator

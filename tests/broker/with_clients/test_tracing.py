@@ -1,7 +1,5 @@
 """OpenTelemetry spans, as the real SDK records them."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

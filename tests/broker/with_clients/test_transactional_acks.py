@@ -1,7 +1,5 @@
 """At most one committed transaction acknowledges a message, and the input of a failed transaction comes again."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import pickle

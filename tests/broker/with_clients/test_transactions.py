@@ -1,7 +1,5 @@
 """Transactions publish atomically: consumers get committed messages only, and every transaction ends."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import nullcontext

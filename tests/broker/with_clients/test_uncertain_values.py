@@ -1,7 +1,5 @@
 """No table shows a value from before a split after retention has deleted a newer one."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

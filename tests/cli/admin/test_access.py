@@ -1,7 +1,5 @@
 """A secure standalone, and `magnetar access`: what administrators and others type, and what it prints."""
 
-from __future__ import annotations
-
 import json
 import ssl
 import urllib.error

@@ -1,7 +1,5 @@
 """`magnetar subscriptions pause`, `resume` and `limit`, and how other commands show their effect."""
 
-from __future__ import annotations
-
 import json
 from datetime import datetime, timedelta
 

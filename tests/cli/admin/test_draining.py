@@ -1,7 +1,5 @@
 """What a command that follows an operation shows when the operation, or the cluster, is stalled."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from types import SimpleNamespace

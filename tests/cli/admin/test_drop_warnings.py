@@ -1,7 +1,5 @@
 """Commands and the console say when they let a topic delete its stored messages."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

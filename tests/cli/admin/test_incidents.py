@@ -1,7 +1,5 @@
 """During an incident, commands name the cause once, say what they wait for, and show no unknown number as 0."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 from collections.abc import AsyncIterator

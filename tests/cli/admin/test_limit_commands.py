@@ -1,7 +1,5 @@
 """`magnetar limits`, and how other commands behave at a limit."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

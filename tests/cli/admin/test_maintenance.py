@@ -1,7 +1,5 @@
 """The commands for a bookie's maintenance and for deleted data, and what `bookies list` shows of a lost bookie."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

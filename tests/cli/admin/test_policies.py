@@ -1,7 +1,5 @@
 """What the `policy` commands take and print."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import fields
 from datetime import timedelta

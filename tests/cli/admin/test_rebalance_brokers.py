@@ -1,7 +1,5 @@
 """`magnetar rebalance --goal brokers` as a user types it, against two brokers of which one is new."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Iterator

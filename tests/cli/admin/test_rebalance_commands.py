@@ -1,7 +1,5 @@
 """`magnetar rebalance` as a user types it, against a standalone whose fourth bookie is new."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Iterator

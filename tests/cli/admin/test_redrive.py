@@ -1,7 +1,5 @@
 """What `magnetar topics redrive` prints."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """What `magnetar topics split` and `merge` print, and what Ctrl-C does."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

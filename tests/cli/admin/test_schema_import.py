@@ -1,7 +1,5 @@
 """`magnetar schemas import` keeps the ids of another registry."""
 
-from __future__ import annotations
-
 import json
 
 import httpx

@@ -1,7 +1,5 @@
 """What `magnetar topics describe` prints for people."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 
 import pytest

@@ -1,7 +1,5 @@
 """`magnetar transactions`, and what a client of an earlier release reads from a topic with transactions."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """The line that a destructive command prints undoes it, and an erasure leaves nothing in any file."""
 
-from __future__ import annotations
-
 import json
 import os
 import time

@@ -1,7 +1,5 @@
 """When `consume --no-wait` has printed everything that it can get."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Any
 

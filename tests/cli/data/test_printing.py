@@ -1,7 +1,5 @@
 """What is printed into a pipe is acknowledged when its reader has it, and lives on."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

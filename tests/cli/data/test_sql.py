@@ -1,7 +1,5 @@
 """`magnetar sql` as a user runs it."""
 
-from __future__ import annotations
-
 import random
 import signal
 from decimal import Decimal

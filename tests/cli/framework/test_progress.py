@@ -1,7 +1,5 @@
 """Progress bars: on a terminal only, and never on standard output."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 from contextlib import redirect_stderr

@@ -1,7 +1,5 @@
 """What a command does with its input, and with a server that is not there; nothing here needs one."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import json

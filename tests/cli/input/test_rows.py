@@ -1,7 +1,5 @@
 """How input becomes messages: lines, CSV rows, JSON objects, and their keys."""
 
-from __future__ import annotations
-
 import csv
 import io
 import tarfile

@@ -1,7 +1,5 @@
 """A table as programs, spreadsheets and people save it gives the same messages, or an error that names the cause."""
 
-from __future__ import annotations
-
 import codecs
 import gzip
 import json

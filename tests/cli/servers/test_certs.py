@@ -1,7 +1,5 @@
 """`magnetar certs`: what it writes, and what it refuses in one line."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

@@ -1,7 +1,5 @@
 """What an installation without the server says: a command that works where this package came from."""
 
-from __future__ import annotations
-
 import shlex
 import sys
 

@@ -1,7 +1,5 @@
 """The roles as processes: their ready lines, refusals and ends."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

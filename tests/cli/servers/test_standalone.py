@@ -1,7 +1,5 @@
 """`magnetar standalone`: its refusals and its end. Real processes, ended by their ids."""
 
-from __future__ import annotations
-
 import asyncio
 import http.client
 import json

@@ -1,7 +1,5 @@
 """What makes a standalone secure is complete again after a start that was cut short."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import AsyncIterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What keeps bookies from restarting one by one, or from going."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from magnetar.client._admin.results import BookieDescription, RepairStatus

@@ -1,7 +1,5 @@
 """Consumers whose broker goes away: nothing lost, nothing seen twice, acknowledgements kept."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

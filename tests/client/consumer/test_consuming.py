@@ -1,7 +1,5 @@
 """Receiving and acknowledging while nothing breaks."""
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 from functools import partial

@@ -1,7 +1,5 @@
 """Consumers and readers of a topic whose shards split and merge: the order of keys, and what is acknowledged."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

@@ -1,7 +1,5 @@
 """Readers that get the messages of all shards by their publish times."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """`Reader.shards()`: where a reader is, so that another one can go on there."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Deliveries that the user has not received: chunks, columns, and what a seek drops."""
 
-from __future__ import annotations
-
 from array import array
 
 import pytest

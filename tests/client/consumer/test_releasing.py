@@ -1,7 +1,5 @@
 """A stream consumer that has to release a shard: its user gets nothing more of it, and what is left comes again."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

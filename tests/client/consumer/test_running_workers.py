@@ -1,7 +1,5 @@
 """`QueueConsumer.run`: a handler for each message."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

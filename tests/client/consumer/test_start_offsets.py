@@ -1,7 +1,5 @@
 """Where readers and new subscriptions begin, and what the client says about use that surprises."""
 
-from __future__ import annotations
-
 import logging
 import socket
 from typing import Any

@@ -1,7 +1,5 @@
 """Which topics a consumer of several reads, and where it begins in them."""
 
-from __future__ import annotations
-
 from magnetar.client._consumer.topic_selection import FoundTopic, WantedTopics
 
 

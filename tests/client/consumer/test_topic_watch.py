@@ -1,7 +1,5 @@
 """Following which topics match, at brokers of a script."""
 
-from __future__ import annotations
-
 import pytest
 
 from magnetar.client import Client, MagnetarError

@@ -1,7 +1,5 @@
 """What a worker handles at once, and what waits."""
 
-from __future__ import annotations
-
 from magnetar.client._consumer.worker import LEFT_RUNNING, LEFT_RUNNING_MAX, WAITING_MAX, Workload
 
 

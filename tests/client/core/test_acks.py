@@ -1,7 +1,5 @@
 """Acknowledgements, holds and credits of a consumer in a shard."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import pytest

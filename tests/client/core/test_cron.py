@@ -1,7 +1,5 @@
 """The times of cron expressions, above all on the days on which the clocks change."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from zoneinfo import ZoneInfo
 

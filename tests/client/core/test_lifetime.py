@@ -1,7 +1,5 @@
 """Opening, closing, forking: when a client may be used."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import os

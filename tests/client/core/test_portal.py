@@ -1,7 +1,5 @@
 """The event loop of blocking callers, while one of them stops it."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Messages of a queue that have to be acknowledged in time."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from math import inf

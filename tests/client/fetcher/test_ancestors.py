@@ -3,8 +3,6 @@
 Shards 1 and 2 were merged into 3, which was split into 4 and 5.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from magnetar.client._fetcher.ancestors import Ancestors, TakenEnd, ancestors_of, begin_at

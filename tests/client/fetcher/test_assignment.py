@@ -1,7 +1,5 @@
 """What a stream consumer reports to its user about its shards."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """When a message comes again whose dead letter may be stored, and what a closed consumer says of one."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Messages of a queue that consumers give back: delays, answers, and the order of keys."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from datetime import timedelta

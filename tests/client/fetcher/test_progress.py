@@ -1,7 +1,5 @@
 """What counts as delivered in a shard, event by event: reconnects, new owners, other consumers, seeks."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

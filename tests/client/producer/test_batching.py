@@ -1,7 +1,5 @@
 """Messages into batches: limits, numbering, dividing."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """The chain of a producer in a shard: what is sent again, in which order, and what is not."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Stored once, in order: whatever breaks between a producer and its broker."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

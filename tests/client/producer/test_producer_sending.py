@@ -1,7 +1,5 @@
 """What a producer accepts, how it waits for room, and what its receipts are."""
 
-from __future__ import annotations
-
 import asyncio
 import tracemalloc
 from collections.abc import Callable

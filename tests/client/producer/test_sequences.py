@@ -1,7 +1,5 @@
 """Which sequences a producer may send."""
 
-from __future__ import annotations
-
 import pytest
 
 from magnetar.client._producer.sequences import Numbering

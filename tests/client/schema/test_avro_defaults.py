@@ -1,7 +1,5 @@
 """A field that an older message lacks has the same Python type as in newer messages."""
 
-from __future__ import annotations
-
 import json
 from datetime import UTC, date, datetime
 from decimal import Decimal

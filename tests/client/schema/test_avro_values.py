@@ -1,7 +1,5 @@
 """A value that is sent with an Avro schema is read back unchanged, or it is rejected."""
 
-from __future__ import annotations
-
 import io
 import itertools
 import json

@@ -1,7 +1,5 @@
 """The numbers in JSON are decimal, and can have more digits than a float."""
 
-from __future__ import annotations
-
 import json
 from decimal import Decimal
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """A value that is sent with a JSON Schema is read back unchanged, or it is rejected."""
 
-from __future__ import annotations
-
 import json
 import math
 from datetime import date

@@ -1,7 +1,5 @@
 """JSON that `magnetar produce --schema` converts to Protobuf keeps its values, or is rejected."""
 
-from __future__ import annotations
-
 import pytest
 
 from magnetar.client import Schema, SchemaMismatch

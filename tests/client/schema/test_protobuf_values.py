@@ -1,7 +1,5 @@
 """Generated Protobuf classes are schemas."""
 
-from __future__ import annotations
-
 import base64
 
 import pytest

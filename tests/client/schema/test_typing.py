@@ -1,7 +1,5 @@
 """Type checkers infer the type of a topic's values from `schema=`."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

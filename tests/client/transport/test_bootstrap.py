@@ -1,7 +1,5 @@
 """Calls that several brokers can answer: one may be slow, or end before it has answered."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """A long-lived client does not collect channels to the addresses of former brokers."""
 
-from __future__ import annotations
-
 import pytest
 
 from magnetar.client._transport import rpc

@@ -1,7 +1,5 @@
 """A broker whose answers contradict themselves is refused, in words."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Where a client finds its cluster, whom it trusts, and what it shows: arguments, a context, variables."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

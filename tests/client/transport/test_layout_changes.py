@@ -1,7 +1,5 @@
 """A topic that splits under a producer: what waits for the old shard goes to the new ones, once and in order."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 

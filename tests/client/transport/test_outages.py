@@ -1,7 +1,5 @@
 """What a program meets while no broker answers, and when it only looks like that."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

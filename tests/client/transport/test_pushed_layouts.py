@@ -1,7 +1,5 @@
 """Layouts that brokers push: a client follows a shard to its next owner, but not every outdated layout."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any

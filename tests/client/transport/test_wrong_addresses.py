@@ -1,7 +1,5 @@
 """A port that is not a broker's is an error at once, unless another address is right."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 

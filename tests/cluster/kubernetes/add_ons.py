@@ -1,7 +1,5 @@
 """What stands in for cert-manager, and for the DNS of a cluster."""
 
-from __future__ import annotations
-
 from base64 import b64decode, b64encode
 from collections import defaultdict
 

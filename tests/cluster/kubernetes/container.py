@@ -3,8 +3,6 @@
 Its command is process 1 of its namespaces, runs as the pod's user, and can write only to its volumes.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

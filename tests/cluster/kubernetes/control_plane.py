@@ -1,7 +1,5 @@
 """The control plane of Kubernetes itself, in a network namespace: etcd, API server, controllers and scheduler."""
 
-from __future__ import annotations
-
 import secrets
 import ssl
 import sys

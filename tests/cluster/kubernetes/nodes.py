@@ -1,7 +1,5 @@
 """Nodes for a control plane: one thread does for all of them what a kubelet does. Volumes are folders."""
 
-from __future__ import annotations
-
 import os
 import threading
 import time

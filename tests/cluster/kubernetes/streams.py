@@ -4,8 +4,6 @@ The protocol of the last two is SPDY/3.1. The headers of streams are not read: t
 only the console's port is forwarded.
 """
 
-from __future__ import annotations
-
 import json
 import ssl
 import struct

@@ -1,7 +1,5 @@
 """Recognises a test file that two releases have in common, so that it runs only once."""
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Iterator, Sequence
 from hashlib import sha256

@@ -6,8 +6,6 @@ lists the tests and their expected failures. A test file that several releases h
 after `--` go to pytest.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Reads `selection.toml`, and applies it as a pytest plugin to the tests of a release."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Changes that are made on pages, for a real cluster: first the dry run, then the change, once."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from datetime import timedelta

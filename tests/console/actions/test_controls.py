@@ -1,7 +1,5 @@
 """A subscription is paused, resumed and limited from its page."""
 
-from __future__ import annotations
-
 import httpx
 import pytest
 

@@ -1,7 +1,5 @@
 """Resetting the offsets of a Kafka consumer group on its page."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import AsyncIterator
 from html import unescape

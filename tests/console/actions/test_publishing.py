@@ -1,7 +1,5 @@
 """Test messages with properties and schemas."""
 
-from __future__ import annotations
-
 from html import unescape
 
 import httpx

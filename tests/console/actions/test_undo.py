@@ -1,7 +1,5 @@
 """The console undoes a deletion through the link that it shows, and follows a long restore."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from html import unescape

@@ -1,7 +1,5 @@
 """How a search reads its conditions, and compares them with the fields of a message."""
 
-from __future__ import annotations
-
 import pytest
 
 from magnetar.console.data.conditions import has_fields, parse_conditions

@@ -1,7 +1,5 @@
 """What the console remembers, and the pictures that it makes of it."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from math import isnan

@@ -1,7 +1,5 @@
 """The cluster is asked once for all who look."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """What a search reads next, and what it leaves for the next one."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 
 import pytest

@@ -1,7 +1,5 @@
 """Where a console is reached, how often a wrong token may be tried, and what is offered to whom."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import httpx

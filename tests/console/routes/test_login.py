@@ -1,7 +1,5 @@
 """A console for a team: each person logs in, and sees and changes what their token allows."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

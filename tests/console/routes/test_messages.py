@@ -1,7 +1,5 @@
 """Pages that read messages, for a real cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import csv

@@ -1,7 +1,5 @@
 """The pages of the console, for a real cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 

@@ -1,7 +1,5 @@
 """The pages of pipelines, for pipelines that have run in a real cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import subprocess

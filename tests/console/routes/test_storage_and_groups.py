@@ -1,7 +1,5 @@
 """The pages of storage, rebalancing, consumer groups and schemas, for a real cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from html import unescape

@@ -1,7 +1,5 @@
 """The Storage page names each cause of stalled repairs once."""
 
-from __future__ import annotations
-
 from magnetar.console.views.servers import fold_by_cause
 
 

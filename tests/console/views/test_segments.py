@@ -1,7 +1,5 @@
 """The segment map, without a cluster."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from dataclasses import replace

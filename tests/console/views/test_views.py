@@ -1,7 +1,5 @@
 """What pages say, without a cluster."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 
 import pytest

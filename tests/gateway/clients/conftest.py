@@ -1,7 +1,5 @@
 """These tests download their programs, so they run only when this folder is named: `make gateway-clients`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

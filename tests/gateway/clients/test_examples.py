@@ -1,7 +1,5 @@
 """The examples for Go and Node.js, built with the commands of the manual."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

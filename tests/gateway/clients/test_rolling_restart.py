@@ -1,7 +1,5 @@
 """Workers in Node.js use two gateways behind HAProxy, while each server is stopped and killed in turn."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import subprocess

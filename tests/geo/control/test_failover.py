@@ -1,7 +1,5 @@
 """Terms, the return of a former primary, restored and copied clusters, and reseeding."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

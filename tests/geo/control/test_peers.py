@@ -1,7 +1,5 @@
 """Adding and removing peers, and the checks before a namespace is replicated."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The stored form of peers, markers and namespaces."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """The old state of a restored or copied cluster never replaces the newer state of its peer."""
 
-from __future__ import annotations
-
 import pytest
 from pydantic import BaseModel
 

@@ -1,7 +1,5 @@
 """Schema ids mean the same in both clusters, and subjects change only at the primary."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

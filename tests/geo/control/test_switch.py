@@ -1,7 +1,5 @@
 """The planned switch: what it waits for, when it is undone, and that it survives faults."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """A switch is refused if the standby deleted a key's last value before compaction was turned on."""
 
-from __future__ import annotations
-
 import pytest
 
 from magnetar.broker.geo.control import key_checks, lost_keys

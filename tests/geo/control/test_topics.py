@@ -1,7 +1,5 @@
 """Topics are created at the peer, follow the primary's settings, and can be left out and deleted."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -6,8 +6,6 @@ Each line of output is `EVENT TOPIC VALUE`. The value of a message is `PERIOD:NU
 number. The program also runs with the client of commit 9061e203, if it is given only the topic `legacy`.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import sys

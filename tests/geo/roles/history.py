@@ -3,8 +3,6 @@
 A *period* is the time between two changes of the primary. The value of a message is `PERIOD:NUMBER`.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field

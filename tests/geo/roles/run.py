@@ -5,8 +5,6 @@ a failover the link is paused for a moment, so that messages are left behind, an
 during the next period. The program exits with 1 if a guarantee is broken. It needs the git history.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

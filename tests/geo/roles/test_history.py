@@ -1,7 +1,5 @@
 """The checks of `make geo-roles` notice each kind of broken guarantee."""
 
-from __future__ import annotations
-
 import pytest
 from geo.roles.history import History
 

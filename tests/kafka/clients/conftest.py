@@ -4,8 +4,6 @@ Those of Python run with all tests. The others are fetched first, so they run wh
 `make kafka-clients`. With REAL_KAFKA=1 all of them run against a real Kafka: what fails there is a wrong test.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 The only exceptions are those in the manual's list of differences. SEEDS and FIRST choose the sets of ACLs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections import Counter

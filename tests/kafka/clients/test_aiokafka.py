@@ -1,7 +1,5 @@
 """aiokafka."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 

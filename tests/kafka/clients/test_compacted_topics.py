@@ -1,7 +1,5 @@
 """Real clients read a compacted topic that has gaps at its start, in its middle, inside batches and at its end."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Clients that are downloaded read compacted topics, and Streams and Connect restore their state from such topics."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

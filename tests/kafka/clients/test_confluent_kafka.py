@@ -1,7 +1,5 @@
 """confluent-kafka, which is librdkafka, as the clients of many languages are."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import closing

@@ -1,7 +1,5 @@
 """The serialisers of confluent-kafka with the schema registry."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

@@ -1,7 +1,5 @@
 """Kafka Connect in distributed mode: it keeps its settings, offsets and states in topics."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from pathlib import Path

@@ -3,8 +3,6 @@
 Needs Debian's `postgresql` and `make postgresql`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -3,8 +3,6 @@
 The only exceptions are those in the manual's list of differences. SEEDS and FIRST choose the histories.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

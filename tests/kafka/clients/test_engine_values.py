@@ -1,7 +1,5 @@
 """Spark and Flink read the same values as a local query. Run with `make suite NAME=spark-flink`."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

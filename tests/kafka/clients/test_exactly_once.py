@@ -1,7 +1,5 @@
 """Kafka Streams, Flink and Kafka Connect with their exactly-once guarantees, while they and the brokers fail."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Callable

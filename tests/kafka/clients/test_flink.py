@@ -1,7 +1,5 @@
 """Flink's SQL, from topic to topic, at least once."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

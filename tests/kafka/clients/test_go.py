@@ -1,7 +1,5 @@
 """franz-go and Sarama."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import fetching

@@ -1,7 +1,5 @@
 """Real Kafka consumers read the transactions of native clients at both isolation levels."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

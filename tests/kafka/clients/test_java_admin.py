@@ -1,7 +1,5 @@
 """What user interfaces ask of a cluster, by Java's administration client."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import fetching

@@ -1,7 +1,5 @@
 """The Java clients of several releases, the oldest one that works among them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import fetching

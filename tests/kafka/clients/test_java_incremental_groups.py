@@ -1,7 +1,5 @@
 """The Java client and Kafka's console tools with `group.protocol=consumer`."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Kafka's console tools, with the Java client of the same release."""
 
-from __future__ import annotations
-
 import fetching
 
 from testing.programs import run

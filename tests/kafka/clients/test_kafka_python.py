@@ -1,7 +1,5 @@
 """kafka-python."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import closing

@@ -1,7 +1,5 @@
 """kcat, with librdkafka as Debian has it."""
 
-from __future__ import annotations
-
 import pytest
 
 from testing.programs import run

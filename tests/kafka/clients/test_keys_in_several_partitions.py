@@ -1,7 +1,5 @@
 """Kafka and native producers send the same keys to different partitions of a compacted topic."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

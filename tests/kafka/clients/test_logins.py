@@ -1,7 +1,5 @@
 """Debian's librdkafka and the Java clients log in with SASL, with and without TLS."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import fetching

@@ -1,7 +1,5 @@
 """A migration from Apache Kafka with MirrorMaker: as the manual says, and with MirrorMaker's defaults."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Clients for Node.js: kafkajs and @platformatic/kafka."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

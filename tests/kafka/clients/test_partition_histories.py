@@ -3,8 +3,6 @@
 The model has the last message of each key. A table must have a key exactly if that message is a value and still stored.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Quix Streams: windows with a state that is restored from its changelog."""
 
-from __future__ import annotations
-
 import json
 import time
 from pathlib import Path

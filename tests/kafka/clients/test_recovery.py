@@ -1,7 +1,5 @@
 """Stateful frameworks recover their exact state from changelogs that they have created with their default settings."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Spark's structured streaming, from topics to topics and files."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

@@ -1,7 +1,5 @@
 """Kafka Streams, at least once: a repartition topic, and a state that is restored from its changelog."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import fetching

@@ -1,7 +1,5 @@
 """A trace continues from a Kafka client to a native client and back, in Kafka headers."""
 
-from __future__ import annotations
-
 from aiokafka import AIOKafkaConsumer, AIOKafkaProducer, TopicPartition
 
 from magnetar.client import EARLIEST

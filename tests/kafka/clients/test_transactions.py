@@ -1,7 +1,5 @@
 """The transactions of the Java clients, Sarama and kafkajs."""
 
-from __future__ import annotations
-
 from contextlib import AsyncExitStack
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The assignors of incremental groups, on generated groups."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Whose a consumer group is."""
 
-from __future__ import annotations
-
 from magnetar.kafka.groups.authorization import CHECKED_MAX, is_foreign
 from magnetar.kafka.groups.events import GroupRecord, MemberRecord
 from magnetar.kafka.groups.group import ConsumerGroup

@@ -1,7 +1,5 @@
 """Stored consumer groups: what one version writes, the next ones read."""
 
-from __future__ import annotations
-
 from magnetar.kafka.groups.codec import (
     decode_group,
     decode_offset,

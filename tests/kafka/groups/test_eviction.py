@@ -1,7 +1,5 @@
 """Who has to leave when there is no room for all."""
 
-from __future__ import annotations
-
 import pytest
 
 from magnetar.kafka.groups.eviction import crowded_out

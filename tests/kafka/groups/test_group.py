@@ -1,7 +1,5 @@
 """A consumer group: rebalances, members that vanish in each state, static members, timeouts."""
 
-from __future__ import annotations
-
 import pytest
 
 from magnetar.kafka.groups import group as group_module

@@ -1,7 +1,5 @@
 """Real consumers in groups, through crashes of their coordinator and of the broker that they read from."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack, asynccontextmanager
 

@@ -1,7 +1,5 @@
 """Consumers that come, vanish and restart at random, while their coordinator moves: the group becomes stable again."""
 
-from __future__ import annotations
-
 import random
 
 from magnetar.kafka.groups.events import GroupRecord, GroupState, JoinRequest, StoreGroup

@@ -1,7 +1,5 @@
 """librdkafka's consumers and admin client with `group.protocol=consumer`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """The state machine of a group with `group.protocol=consumer`, one event at a time."""
 
-from __future__ import annotations
-
 import pytest
 
 from magnetar.kafka.groups.events import GroupState

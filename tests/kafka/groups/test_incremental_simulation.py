@@ -3,8 +3,6 @@
 The checks use only what the clients have been told, and not the group's own record of who owns what.
 """
 
-from __future__ import annotations
-
 import os
 import random
 from dataclasses import dataclass, field

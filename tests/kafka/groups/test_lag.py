@@ -1,7 +1,5 @@
 """Operators see consumer groups of Kafka clients where they see subscriptions."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

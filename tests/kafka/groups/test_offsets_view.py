@@ -1,7 +1,5 @@
 """`__consumer_offsets` is a read-only view of the decided commits."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """Regular expressions of subscriptions, compared with RE2 itself, which DuckDB contains."""
 
-from __future__ import annotations
-
 import random
 import time
 

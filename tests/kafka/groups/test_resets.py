@@ -1,7 +1,5 @@
 """The admin API resets a group's offsets as Kafka's tools do, and applies exactly what its dry run returned."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Kafka consumers receive the new messages that reuse the offsets of an accepted loss."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

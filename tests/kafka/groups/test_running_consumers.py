@@ -1,7 +1,5 @@
 """Real consumers keep running while their partition loses its last messages and grows past their position again."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Kafka's ACLs are stored as given, and never let a client grant more than it could with the native API."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Kafka's client quotas are a view of the byte rate limits of principals."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import AsyncIterator
 

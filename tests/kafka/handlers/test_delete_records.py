@@ -1,7 +1,5 @@
 """Kafka clients delete the oldest messages of a partition."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

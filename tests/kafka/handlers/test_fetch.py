@@ -1,7 +1,5 @@
 """What Kafka clients read, published by them or by others."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

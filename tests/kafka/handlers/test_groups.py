@@ -1,7 +1,5 @@
 """Consumer groups of Kafka clients: members, offsets, and what administrators see, over moves of the coordinator."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

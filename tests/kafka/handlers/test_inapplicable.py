@@ -1,7 +1,5 @@
 """Requests that have no meaning for Magnetar get an error, and the connection stays open."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from magnetar.kafka.handlers.inapplicable import UNADVERTISED, InapplicableRequests

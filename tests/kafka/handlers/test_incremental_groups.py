@@ -1,7 +1,5 @@
 """Groups with `group.protocol=consumer` at a broker, one request at a time."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 

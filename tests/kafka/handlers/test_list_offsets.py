@@ -1,7 +1,5 @@
 """A lookup by time finds the first message with that timestamp or a later one, and reads little for it."""
 
-from __future__ import annotations
-
 import random
 from datetime import UTC, datetime, timedelta
 

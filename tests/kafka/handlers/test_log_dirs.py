@@ -1,7 +1,5 @@
 """What user interfaces show as the size of a topic."""
 
-from __future__ import annotations
-
 import asyncio
 
 from kafka import KafkaProducer

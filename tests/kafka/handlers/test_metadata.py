@@ -1,7 +1,5 @@
 """What Kafka clients find out about the cluster."""
 
-from __future__ import annotations
-
 import asyncio
 
 from aiokafka.admin import AIOKafkaAdminClient

@@ -1,7 +1,5 @@
 """Where consumers are: at the end of a partition their position is its end, and their lag is 0."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """What Kafka clients publish: the handlers as a connection calls them, over a whole cluster."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from typing import Any

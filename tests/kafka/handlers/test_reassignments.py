@@ -1,7 +1,5 @@
 """A topic reports the replication factor that it was given, as far as there are brokers and copies."""
 
-from __future__ import annotations
-
 import pytest
 
 from magnetar.kafka.partitions.replicas import replicas_of

@@ -1,7 +1,5 @@
 """Kafka's tools manage the passwords of SCRAM users, who get the permissions of the principal `token:NAME`."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from datetime import timedelta

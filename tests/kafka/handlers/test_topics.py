@@ -1,7 +1,5 @@
 """Topics and their settings, as administrators with Kafka's tools create, change and delete them."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

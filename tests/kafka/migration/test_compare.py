@@ -1,7 +1,5 @@
 """`magnetar kafka compare` between two brokers. `clients/test_mirror_maker.py` runs it against Apache Kafka."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import ssl

@@ -1,7 +1,5 @@
 """Generated partitions are compared with copies whose true relation to them is known."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """Connections of Kafka clients: raw bytes, as good and bad clients send them."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

@@ -1,7 +1,5 @@
 """Who may handle a long request next."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

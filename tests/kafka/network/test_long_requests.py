@@ -1,7 +1,5 @@
 """A client whose requests name thousands of topics, partitions or groups: others are served meanwhile."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """The node ids of brokers whose names keep changing."""
 
-from __future__ import annotations
-
 import pytest
 
 from magnetar.kafka.network import node_ids

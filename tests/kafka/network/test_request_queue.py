@@ -1,7 +1,5 @@
 """Requests that arrive in bounded memory, whatever clients send."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Background compaction leaves the active segment of a partition alone, and no round removes the last message."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 

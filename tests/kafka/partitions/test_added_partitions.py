@@ -1,7 +1,5 @@
 """Partitions are added to a topic while Kafka clients and native clients use it."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Settings of topics, as Kafka clients set and see them."""
 
-from __future__ import annotations
-
 import pytest
 
 from magnetar.catalog.compaction import CLEANUP, with_kafka_settings

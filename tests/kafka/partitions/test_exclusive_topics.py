@@ -1,7 +1,5 @@
 """Kafka producers cannot publish to a topic that an exclusive producer has taken."""
 
-from __future__ import annotations
-
 import pytest
 from aiokafka import AIOKafkaProducer
 from aiokafka.errors import PolicyViolationError

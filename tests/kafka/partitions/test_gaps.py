@@ -1,7 +1,5 @@
 """What older clients receive for offsets without messages. `clients/` runs the clients themselves."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 

@@ -3,8 +3,6 @@
 The model knows only the last value that either of them gave to each setting.
 """
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """`min.insync.replicas` decides how many bookies confirm the messages of a topic."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

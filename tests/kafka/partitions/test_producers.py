@@ -1,7 +1,5 @@
 """Real producers, and what the broker stores and remembers of them."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 

@@ -1,7 +1,5 @@
 """The sequences of Kafka's producers: rules one by one, then clients with faults against the shard's real table."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections import deque

@@ -1,7 +1,5 @@
 """Clients describe and read topics by id, and an id never refers to a later topic of the same name."""
 
-from __future__ import annotations
-
 import pytest
 
 from magnetar.catalog.partitions import Partitions

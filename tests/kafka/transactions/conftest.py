@@ -1,7 +1,5 @@
 """A broker with the topic `orders`, and transactional producers that are connected to it."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 

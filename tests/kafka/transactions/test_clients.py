@@ -1,7 +1,5 @@
 """The transactions of confluent-kafka, aiokafka and kafka-python."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """The rules for the epochs of a transactional.id that are hard to reach through a broker."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

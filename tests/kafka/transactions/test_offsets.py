@@ -1,7 +1,5 @@
 """The offsets of consumer groups in transactions."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 

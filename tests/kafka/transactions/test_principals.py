@@ -1,7 +1,5 @@
 """Who may use and see a transactional.id while access control is enforced."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from functools import partial
 

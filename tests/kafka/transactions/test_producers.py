@@ -1,7 +1,5 @@
 """The requests of transactional producers, in orders that real clients produce only by accident."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 

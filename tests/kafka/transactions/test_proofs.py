@@ -1,7 +1,5 @@
 """Which connection of a producer may change its transaction."""
 
-from __future__ import annotations
-
 from magnetar.kafka.transactions.proofs import PRODUCERS_MAX, Proofs
 
 A, B = 1, 2

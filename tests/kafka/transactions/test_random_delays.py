@@ -1,7 +1,5 @@
 """A producer whose requests are delayed at random, on two brokers that keep handing their shards to each other."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """The stored form of cursors: golden bytes, and damage that is named."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Cursors against sets of offsets; the stored changes rebuild the table."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import pytest

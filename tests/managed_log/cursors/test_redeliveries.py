@@ -1,7 +1,5 @@
 """Counts and delays of returned messages against a dictionary."""
 
-from __future__ import annotations
-
 from collections.abc import ItemsView, Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """The stored form of transactions, and what the next owner of a shard recovers from it."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

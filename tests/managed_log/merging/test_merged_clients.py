@@ -1,7 +1,5 @@
 """Real clients of Kafka and Pulsar read the same before and after a merge."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pulsar

@@ -1,7 +1,5 @@
 """A log merges its segments on a clock that the test sets."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

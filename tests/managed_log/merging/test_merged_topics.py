@@ -1,7 +1,5 @@
 """Merging meets the other features of a broker, and the loss of the metadata."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from dataclasses import replace

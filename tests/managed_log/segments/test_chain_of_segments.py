@@ -1,7 +1,5 @@
 """The chain of segments against a plain list, and the decisions about rolling and trimming."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """When tombstones expire, and which segments are joined."""
 
-from __future__ import annotations
-
 from magnetar.managed_log.segments.compaction import (
     MARKS_MAX,
     CompactionRules,

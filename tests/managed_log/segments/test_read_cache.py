@@ -1,7 +1,5 @@
 """The read cache against a dictionary; its two budgets."""
 
-from __future__ import annotations
-
 import sys
 import tracemalloc
 

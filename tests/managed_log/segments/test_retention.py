@@ -1,7 +1,5 @@
 """What may be dropped, and when an idle log is worth another look."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

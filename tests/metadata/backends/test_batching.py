@@ -1,7 +1,5 @@
 """Requests that are sent in batches have the results that they would have on their own."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

@@ -1,7 +1,5 @@
 """`etcds://`: the metadata store by TLS, in etcd and in `magnetar metadata`."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import AsyncIterator
 from pathlib import Path

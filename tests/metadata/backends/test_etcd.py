@@ -1,7 +1,5 @@
 """The store in a real etcd: what the suite of all engines does not ask."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from typing import Any

@@ -1,7 +1,5 @@
 """Requests to etcd, and the checks of its answers."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

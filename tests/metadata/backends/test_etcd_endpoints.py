@@ -1,7 +1,5 @@
 """Addresses of etcd, and the order in which its endpoints are tried."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

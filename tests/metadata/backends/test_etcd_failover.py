@@ -1,7 +1,5 @@
 """Endpoints that die, hang, send wrong answers or are no etcd: the errors for the caller, and how long they take."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import time

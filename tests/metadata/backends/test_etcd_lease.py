@@ -1,7 +1,5 @@
 """Leases in etcd: how long a holder may rely on them."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

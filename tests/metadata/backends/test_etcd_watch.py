@@ -1,7 +1,5 @@
 """Watches of etcd: nothing is missed and nothing comes twice, however often the stream breaks."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """A real disk without any space left: the metadata store opens, and still accepts what frees space."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """A database that has lost the end of its log is refused, and a healthy one never is."""
 
-from __future__ import annotations
-
 import errno
 import os
 from pathlib import Path

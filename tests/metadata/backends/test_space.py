@@ -1,7 +1,5 @@
 """The size and the quota of real stores, as a broker reports them."""
 
-from __future__ import annotations
-
 import math
 import shutil
 from pathlib import Path

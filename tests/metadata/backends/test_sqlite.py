@@ -1,7 +1,5 @@
 """What the SQLite engine keeps beyond the contract: files, restarts, grouping, damage."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import resource

@@ -1,7 +1,5 @@
 """The versions in SQLite behave like a list of snapshots, whatever is compacted, and migrate from format 1."""
 
-from __future__ import annotations
-
 import sqlite3
 import tempfile
 from contextlib import closing, suppress

@@ -1,7 +1,5 @@
 """Servers follow the access mode, and close their plain ports to others when access is enforced."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """A backup has all records of one moment, a restore repeats no number, and a bad file changes nothing."""
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import os

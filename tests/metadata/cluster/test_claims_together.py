@@ -1,7 +1,5 @@
 """Claims of many shards in one transaction: all hold, or none; and reading neighbours at once."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

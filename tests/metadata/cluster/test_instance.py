@@ -1,7 +1,5 @@
 """Joining a cluster: the one in the store, or a new one."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

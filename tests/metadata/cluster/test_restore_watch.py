@@ -1,7 +1,5 @@
 """What a running server's poll takes for a restore, and what the poll costs."""
 
-from __future__ import annotations
-
 import pytest
 
 from magnetar.metadata.cluster.restore_watch import RestoreWatch

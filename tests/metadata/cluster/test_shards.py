@@ -1,7 +1,5 @@
 """Ownership of shards: claims and changes with lost requests, lost replies, and concurrent ones."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable

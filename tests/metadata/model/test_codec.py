@@ -1,7 +1,5 @@
 """Records survive their stored form, the stored form stays what it is, and damage is never decoded."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from dataclasses import fields, is_dataclass, replace

@@ -1,7 +1,5 @@
 """Every key has one builder and one parser, and no name reaches another key."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 from typing import Any

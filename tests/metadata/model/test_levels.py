@@ -1,7 +1,5 @@
 """The level of a cluster: what it allows, and when it can be raised."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from pathlib import Path

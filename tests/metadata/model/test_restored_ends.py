@@ -1,7 +1,5 @@
 """An offset is lowered by exactly the restores that happened after it was stored."""
 
-from __future__ import annotations
-
 from magnetar.metadata.model.records import LostTail
 from magnetar.metadata.model.restored_ends import (
     LOST_TAILS_MAX,

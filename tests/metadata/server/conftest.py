@@ -1,7 +1,5 @@
 """A server in a process of its own, one in this process, and real etcd's command line."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import AsyncIterator, Callable, Iterator

@@ -1,7 +1,5 @@
 """Real `etcdctl` on our server, and again after the server was killed and started again."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Any bytes on every method: the server refuses invalid requests, serves the others, and keeps running."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """How the server starts and stops, what it refuses, and its status and metrics."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 import threading

@@ -1,7 +1,5 @@
 """How much history is kept."""
 
-from __future__ import annotations
-
 from magnetar.metadata.server.retention import COMPACT_REVISIONS_MIN, HISTORY_S, SAMPLE_EVERY_S, Retention
 
 

@@ -3,8 +3,6 @@
 Both servers are new and see nothing but these requests: so their revisions are the same too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 

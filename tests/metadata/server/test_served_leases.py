@@ -1,7 +1,5 @@
 """Leases for clients: granted, renewed, lost, and extended to their full time after an outage of the server."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path

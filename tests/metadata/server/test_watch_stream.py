@@ -1,7 +1,5 @@
 """The order of answers and events in one stream, with a client whose requests arrive at chosen moments."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

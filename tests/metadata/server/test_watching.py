@@ -1,7 +1,5 @@
 """Watches over real gRPC: their events, at any pace of the client."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """The transactions that cut shards and retire them: what they compare, and how large they are."""
 
-from __future__ import annotations
-
 import pytest
 
 from magnetar.metadata.model.codec import decode_topic, encode_broker, encode_ledger, encode_shard, encode_topic

@@ -1,7 +1,5 @@
 """Of two requests that contradict each other, the store applies one."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

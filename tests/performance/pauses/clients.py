@@ -1,7 +1,5 @@
 """Clients of one topic. Each yields a function that completes one step of its work, such as a confirmed publish."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """The faults whose pauses are measured, and the clusters in which they occur."""
 
-from __future__ import annotations
-
 import signal
 import sys
 import urllib.request

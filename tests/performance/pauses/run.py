@@ -13,8 +13,6 @@ waits until each of many producers has published again. The exit code is 1 if a 
 `magnetar cluster health` does not name the failing part.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import itertools

@@ -7,8 +7,6 @@ counts as published only when the server has confirmed it. The libraries are imp
 clients are installed in an environment without Magnetar.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import gc

@@ -1,7 +1,5 @@
 """Servers and clients of other projects, fetched once into a folder outside of the checkout."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import subprocess

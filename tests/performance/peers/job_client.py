@@ -3,8 +3,6 @@
 Usage: job_client.py SYSTEM ADDRESS. Each line of stdin has a number of jobs and a rate, and gets a line of JSON.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -4,8 +4,6 @@ Each system keeps three fsynced copies and uses its Python client. The clusters 
 second table shows each of Magnetar's processes, per job and per idle second. Run it with `make bench NAME=jobs`.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import subprocess

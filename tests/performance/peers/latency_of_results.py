@@ -7,8 +7,6 @@ clients, as do the producer and the consumer that measure. Each step does the sa
 every row once, in each of its results; the others are run with their defaults.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -5,8 +5,6 @@ that consumes one topic and publishes to another. Messages are real flights as J
 two properties.
 """
 
-from __future__ import annotations
-
 import asyncio
 import csv
 import gzip

@@ -5,8 +5,6 @@ kind of client has written, unless its name ends in `of_kafka` or `of_native`. T
 is the median of the turns. `program_clients.py` has the programs. Run them with `make bench NAME=programs`.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import subprocess

@@ -6,8 +6,6 @@ have their default settings, so Kafka neither throttles nor fsyncs. The time run
 move. The disk's rate is that of a plain file with the same amount of data and an fsync after each megabyte.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import os

@@ -5,8 +5,6 @@ the data is evicted from the page cache, and Magnetar's broker is restarted. The
 their JVMs stay warm. The table shows the fastest turn. Run it with `make bench NAME=replay`.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

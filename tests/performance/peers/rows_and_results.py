@@ -6,8 +6,6 @@ The time of a row counts from the moment at which it was due. What is measured b
 WARM_UP_S. Prints one JSON object: messages, p50_ms, p99_ms.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

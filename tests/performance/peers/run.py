@@ -5,8 +5,6 @@ them in short rounds, and the first rounds only warm the servers up. Each backlo
 same number of messages. The peers are downloaded into MAGNETAR_PEERS_CACHE (by default ~/.cache/magnetar-peers).
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import re

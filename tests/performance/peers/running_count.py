@@ -7,8 +7,6 @@ lasts from the first result to the last, so that it leaves out the start of the 
 result for each key in a group of rows, and Quix Streams one for each row.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

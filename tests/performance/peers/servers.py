@@ -1,7 +1,5 @@
 """Clusters of other projects on this machine: three copies of everything, synced before the answer or as they come."""
 
-from __future__ import annotations
-
 import http.client
 import os
 import signal

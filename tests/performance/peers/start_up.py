@@ -4,8 +4,6 @@ Both servers have one bookie and fsync. Pulsar runs without its functions worker
 without its console and gateway.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import time

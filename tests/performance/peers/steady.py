@@ -7,8 +7,6 @@ The clusters are started and warmed up once, and then take turns. A figure is th
 fsyncs, whereas Kafka has its default settings and does not.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -6,8 +6,6 @@ Each line of standard input starts a turn, and has its number of messages and th
 turn, the process prints a line of JSON. A payload starts with its due time, by the clock that all processes share.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

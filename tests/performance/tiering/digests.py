@@ -1,7 +1,5 @@
 """Summarizes messages for comparison. As a program, it reads a topic with the client on Python's path."""
 
-from __future__ import annotations
-
 import json
 import sys
 import zlib

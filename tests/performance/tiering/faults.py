@@ -1,7 +1,5 @@
 """Archives two topics while shards split and merge and servers are killed, and compares all ways to read them."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

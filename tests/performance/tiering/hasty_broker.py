@@ -1,7 +1,5 @@
 """Runs `magnetar` with claims and sweeps that take seconds instead of days, which no setting allows."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from magnetar.broker.tier import service

@@ -4,8 +4,6 @@ Messages are sent on a fixed schedule, and a latency counts from the scheduled t
 The baseline of each comparison is a topic without tiering, while nothing is uploaded or read from the store.
 """
 
-from __future__ import annotations
-
 import asyncio
 import struct
 import time

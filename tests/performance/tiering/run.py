@@ -5,8 +5,6 @@ latency     Measures publishing beside a frozen store, and tail reads beside col
 throughput  Measures cold reads against reads from bookies, and a cluster without tiering against an older version.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import sys

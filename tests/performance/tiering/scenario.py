@@ -1,7 +1,5 @@
 """The cluster, the topics and the comparison of turns that the runs share."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator, Awaitable, Callable

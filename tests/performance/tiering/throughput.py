@@ -4,8 +4,6 @@ The brokers' rate limits for the store are lifted, because the default limit wou
 bookies read from the page cache.
 """
 
-from __future__ import annotations
-
 import time
 from argparse import Namespace
 from functools import partial

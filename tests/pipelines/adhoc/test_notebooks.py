@@ -1,7 +1,5 @@
 """A table that is published is read back equal, also in a real Jupyter kernel."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os

@@ -1,7 +1,5 @@
 """`read_table` and `read_sql` against a real server."""
 
-from __future__ import annotations
-
 import json
 import random
 from datetime import UTC, date, datetime

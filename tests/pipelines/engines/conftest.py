@@ -1,7 +1,5 @@
 """The engines are fetched first, so these tests run when this folder is asked for: `make lake-engines`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -4,8 +4,6 @@ Spark shares no code with the libraries that write. ClickHouse has a reader of i
 kernel that `deltalake` has, too.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

@@ -1,7 +1,5 @@
 """A pandas frame is read back equal. With pandas installed, pyarrow imports it everywhere, so it is fetched apart."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Fixtures for the tests of mirrors. `POSTGRES=newest` runs all of them on the newest PostgreSQL."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

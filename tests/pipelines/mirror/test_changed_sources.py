@@ -1,7 +1,5 @@
 """A pipeline on a mirrored table gets past replaced rows, fills a dropped table, and reports a topic that was left."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

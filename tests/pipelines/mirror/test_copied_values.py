@@ -1,7 +1,5 @@
 """Values that have no exact type in a query keep their meaning in a copy or a join, or stop the run."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """The formats of a mirror that need no server."""
 
-from __future__ import annotations
-
 import pytest
 
 from magnetar.pipelines._mirror.exclusions import Exclusion

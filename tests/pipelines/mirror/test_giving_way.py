@@ -1,7 +1,5 @@
 """A mirror never makes the application wait, whether it is busy, stalled or waiting itself."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import subprocess

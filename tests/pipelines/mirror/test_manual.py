@@ -1,7 +1,5 @@
 """The commands of the manual's page about mirrors run as they are written."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

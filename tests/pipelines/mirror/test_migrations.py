@@ -1,7 +1,5 @@
 """A copy of a mirrored table follows a migration, or stops before the first wrong row with a remedy that works."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

@@ -5,8 +5,6 @@ are then built again, and must equal the table. A seed determines the statements
 `make suite NAME=migrations` runs more seeds.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -1,7 +1,5 @@
 """Mirrors of tables in a real PostgreSQL server. Many cases come from bug reports about other tools of this kind."""
 
-from __future__ import annotations
-
 import asyncio
 import urllib.request
 from contextlib import asynccontextmanager, suppress

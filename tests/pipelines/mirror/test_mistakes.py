@@ -1,7 +1,5 @@
 """After a mistake with a mirrored topic, following what Magnetar prints makes the copy equal to PostgreSQL's table."""
 
-from __future__ import annotations
-
 import random
 from contextlib import AsyncExitStack
 

@@ -1,7 +1,5 @@
 """A mirror of a whole schema follows its tables, and an excluded column reaches nothing that the mirror writes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

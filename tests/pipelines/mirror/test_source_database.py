@@ -1,7 +1,5 @@
 """A mirror does not harm its database, and notices when the database is no longer the same."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Queries of a mirrored table under its dotted name give PostgreSQL's results."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

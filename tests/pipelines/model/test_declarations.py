@@ -1,7 +1,5 @@
 """Pipelines as their authors see them: declarations, and `testing.run`, which needs no server."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta, timezone
 
 import pytest

@@ -1,7 +1,4 @@
-"""Programs whose annotations use names that only a type checker imports.
-
-This file must not import `annotations` from `__future__`, which would turn them into strings.
-"""
+"""Programs whose annotations use names that only a type checker imports."""
 
 from typing import TYPE_CHECKING
 

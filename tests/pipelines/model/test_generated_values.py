@@ -1,7 +1,5 @@
 """Generated values pass through each format, a query and a function, and arrive unchanged in a topic and a table."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import tempfile

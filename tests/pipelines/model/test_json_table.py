@@ -1,7 +1,5 @@
 """Payloads that become columns at once give the same rows and dead letters as one after the other."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

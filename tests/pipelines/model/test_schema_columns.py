@@ -1,7 +1,5 @@
 """Columns from schemas, before the first message has come."""
 
-from __future__ import annotations
-
 import json
 from datetime import UTC, date, datetime
 from decimal import Decimal

@@ -1,7 +1,5 @@
 """Text in a union stays text, and no digit of a number or a timestamp is lost between a schema and a step."""
 
-from __future__ import annotations
-
 import json
 import pickle
 import struct

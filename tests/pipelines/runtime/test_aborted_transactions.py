@@ -3,8 +3,6 @@
 A history has a letter for each message: `c` is committed, `a` is aborted, and `p` is published without a transaction.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import asynccontextmanager

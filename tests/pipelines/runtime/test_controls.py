@@ -1,7 +1,5 @@
 """Pipelines whose subscriptions are paused or limited."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

@@ -1,7 +1,5 @@
 """A copy of a table from Debezium stops before a change that it cannot follow."""
 
-from __future__ import annotations
-
 import json
 from itertools import count
 

@@ -1,7 +1,5 @@
 """After an edit, keyed results equal DuckDB's for the new program on the whole input, or the pipeline stops first."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """A shard without new rows, or one that is out of reach without notice?"""
 
-from __future__ import annotations
-
 from magnetar.pipelines._runtime.end_offsets import GIVEN_UP_S, KnownEnds
 
 SHARD = ("clicks", 7)

@@ -1,7 +1,5 @@
 """Values that are easy to change by accident, schemas that change while a pipeline runs, and deletions."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from datetime import date

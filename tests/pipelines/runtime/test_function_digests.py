@@ -1,7 +1,5 @@
 """The digest of what a function uses changes with the program, and with nothing else."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Input topics on a real server: tables that change, idle shards, missing topics and refused starts."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import asynccontextmanager

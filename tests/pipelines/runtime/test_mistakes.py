@@ -1,7 +1,5 @@
 """After a mistake, following what Magnetar prints gives the tables that DuckDB computes from all published rows."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

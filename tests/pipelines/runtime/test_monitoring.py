@@ -1,7 +1,5 @@
 """The probes and metrics of `magnetar run`, requested over HTTP from real processes."""
 
-from __future__ import annotations
-
 import signal
 import socket
 import subprocess

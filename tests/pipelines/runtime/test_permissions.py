@@ -1,7 +1,5 @@
 """Pipelines and queries with only the permissions that the manual lists, in a cluster that requires group ACLs."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

@@ -1,7 +1,5 @@
 """Whole programs of users: what each part does is tested elsewhere, here they work together."""
 
-from __future__ import annotations
-
 import json
 from datetime import UTC, datetime, timedelta
 

@@ -1,7 +1,5 @@
 """Results on their way to several topics."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack, asynccontextmanager
 

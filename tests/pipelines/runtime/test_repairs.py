@@ -1,7 +1,5 @@
 """One step is rebuilt if its table is gone or on request, and the other steps repeat nothing."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

@@ -1,7 +1,5 @@
 """Pipelines that write to databases and lakes: each result is there once, whatever ends an instance or a write."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

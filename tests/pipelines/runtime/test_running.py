@@ -1,7 +1,5 @@
 """Pipelines on a real cluster: each row counts once, whatever ends an instance."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json

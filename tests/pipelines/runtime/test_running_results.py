@@ -1,7 +1,5 @@
 """Running queries on a real cluster: after kills and splits, their results equal DuckDB's for all rows."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

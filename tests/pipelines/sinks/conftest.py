@@ -1,7 +1,5 @@
 """Fixtures for the tests of sinks."""
 
-from __future__ import annotations
-
 import pytest
 
 from testing.postgres_server import PROGRAMS, postgres_server

@@ -1,7 +1,5 @@
 """A result that a table rejects becomes one dead letter, and the other results are written."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import suppress

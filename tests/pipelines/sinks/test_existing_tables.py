@@ -1,7 +1,5 @@
 """A sink takes names, types and nullability from an existing table, and never changes its values."""
 
-from __future__ import annotations
-
 import json
 from datetime import UTC, date, datetime, time
 from decimal import Decimal

@@ -1,7 +1,5 @@
 """A pipeline whose database or lake has no room: it waits, and loses nothing."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

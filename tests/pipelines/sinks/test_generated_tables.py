@@ -1,7 +1,5 @@
 """Generated Arrow tables pass through each sink, and its own library reads them back unchanged."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

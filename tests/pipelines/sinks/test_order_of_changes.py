@@ -1,7 +1,5 @@
 """A write has the result of applying its changes in order, is durable, and is not retried after a refusal."""
 
-from __future__ import annotations
-
 import os
 import random
 from contextlib import suppress

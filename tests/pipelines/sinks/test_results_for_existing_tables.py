@@ -1,7 +1,5 @@
 """The columns of an existing table decide which results fit, and supply the values that results lack."""
 
-from __future__ import annotations
-
 import json
 from datetime import date
 from decimal import Decimal

@@ -1,7 +1,5 @@
 """What each database and each lake does with results. One suite for all."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -1,7 +1,5 @@
 """Queries give DuckDB's results for all rows at once, whatever the batches, shards and restarts are."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from decimal import Decimal

@@ -1,7 +1,5 @@
 """Sessions, calendar windows, views, Python functions in SQL, and steps that read other steps."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

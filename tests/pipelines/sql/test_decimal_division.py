@@ -1,7 +1,5 @@
 """A division of decimals gets a notice, whose form gives the digits that Python's decimals give."""
 
-from __future__ import annotations
-
 import re
 from decimal import ROUND_HALF_UP, Decimal
 

@@ -1,7 +1,5 @@
 """A deletion in an input topic reaches the key of its results, and never changes the type of a sink's key column."""
 
-from __future__ import annotations
-
 import json
 from datetime import datetime, time
 from decimal import Decimal

@@ -1,7 +1,5 @@
 """Queries see a table as it was at a time."""
 
-from __future__ import annotations
-
 import json
 import random
 

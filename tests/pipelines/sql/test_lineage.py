@@ -1,7 +1,5 @@
 """In every form of query, an opaque field is told apart from the ordinary text beside it."""
 
-from __future__ import annotations
-
 import duckdb
 import pytest
 

@@ -1,7 +1,5 @@
 """The work for a new row does not grow with the number of earlier rows of its key, and its results stay right."""
 
-from __future__ import annotations
-
 import random
 from bisect import bisect_left, bisect_right
 

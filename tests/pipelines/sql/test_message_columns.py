@@ -1,7 +1,5 @@
 """Queries read the keys and properties of messages, and results keep them."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """A query over columns that DuckDB holds as text gives the result for the original values, or is refused."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -1,7 +1,5 @@
 """A name with dots means a table with its primary key, and results follow its updates and deletions."""
 
-from __future__ import annotations
-
 import json
 import random
 from collections import Counter

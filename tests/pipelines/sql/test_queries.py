@@ -1,7 +1,5 @@
 """SQL over topics as its authors see it: what a query may be, how rows become columns, what the results are."""
 
-from __future__ import annotations
-
 import json
 import random
 import re

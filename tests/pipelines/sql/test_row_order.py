@@ -1,7 +1,5 @@
 """The text of a result does not depend on which rows came first, on the groups of rows, or on restarts."""
 
-from __future__ import annotations
-
 import json
 import re
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """After every group of rows, the results of a running query equal DuckDB's results for all rows so far."""
 
-from __future__ import annotations
-
 import os
 import random
 from functools import partial

@@ -1,7 +1,5 @@
 """A column follows its schema to another type, or the run stops. The new rows are no dead letters by default."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Comma joins and subqueries in running queries give DuckDB's results after every group of rows."""
 
-from __future__ import annotations
-
 import os
 import random
 from functools import partial

@@ -1,7 +1,5 @@
 """The SQL of other systems' tutorials either runs, or is refused with a form that does."""
 
-from __future__ import annotations
-
 import random
 import re
 

@@ -1,7 +1,5 @@
 """A keyed copy with a filter deletes, keeps or reports a row that stops matching."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

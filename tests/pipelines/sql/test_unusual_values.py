@@ -1,7 +1,5 @@
 """Values at the limits of their types, and keys with several spellings, keep their meaning."""
 
-from __future__ import annotations
-
 import hashlib
 from collections import Counter
 from datetime import datetime, timedelta

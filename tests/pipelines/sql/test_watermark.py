@@ -1,7 +1,5 @@
 """When windows close, and which rows are late for them."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter, defaultdict
 

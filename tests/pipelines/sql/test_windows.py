@@ -1,7 +1,5 @@
 """The query of a step runs once for each window, and sees its rows alone."""
 
-from __future__ import annotations
-
 import random
 from datetime import datetime, timedelta
 

@@ -1,7 +1,5 @@
 """The reader of Arrow metadata returns what pyarrow wrote, and rejects damaged streams with one kind of error."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import pyarrow as pa

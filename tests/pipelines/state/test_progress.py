@@ -1,7 +1,5 @@
 """Whatever is skipped and moved back, a position makes the pipeline process each row exactly once."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Which values fit the columns of a table, before anything is written."""
 
-from __future__ import annotations
-
 import math
 from datetime import UTC, datetime, timedelta, timezone
 from decimal import Decimal

@@ -1,7 +1,5 @@
 """The format of the state topic, and the state in memory."""
 
-from __future__ import annotations
-
 import json
 import random
 

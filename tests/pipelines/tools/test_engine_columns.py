@@ -1,7 +1,5 @@
 """Columns of a topic as Spark and Flink have them."""
 
-from __future__ import annotations
-
 import json
 import pickle
 import re

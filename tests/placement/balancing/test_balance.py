@@ -1,7 +1,5 @@
 """Which shards the balancer moves, and that it comes to an end; what loads are."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

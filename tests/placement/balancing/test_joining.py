@@ -1,7 +1,5 @@
 """When brokers that joined get their part of the shards, and which shards these are."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import pytest

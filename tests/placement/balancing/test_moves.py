@@ -1,7 +1,5 @@
 """A rebalancing of brokers: ordered, carried out by the elected broker, interrupted, refused, taken back."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import AsyncIterator, Callable

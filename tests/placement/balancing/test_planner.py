@@ -1,7 +1,5 @@
 """Which shards a rebalancing of brokers moves, when a saved plan is stale, and what becomes of its moves."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """The rules by which an observer suspects a session and ends it."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

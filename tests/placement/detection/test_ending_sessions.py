@@ -1,7 +1,5 @@
 """Ending sessions in the store, and what gRPC shows of brokers that are gone, busy or frozen."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

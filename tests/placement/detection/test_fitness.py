@@ -1,7 +1,5 @@
 """The rules by which a broker gives up its shards, and accepts shards again."""
 
-from __future__ import annotations
-
 import pytest
 
 from magnetar.placement.detection.fitness import CHECKS_AFTER_OUTAGE, Check, Fitness

@@ -1,7 +1,5 @@
 """Which shards split and merge by themselves, and why. Loads that come and go do not cause cuts forever."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 

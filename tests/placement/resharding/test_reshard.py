@@ -1,7 +1,5 @@
 """Splits and merges of shards while they are in use: the decisions, and cuts in a cluster in one process."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Awaitable, Callable, Iterator, Sequence

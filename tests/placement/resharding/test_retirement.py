@@ -1,7 +1,5 @@
 """Sealed shards leave the topic once nothing is left in them, parents first."""
 
-from __future__ import annotations
-
 import gc
 import time
 from collections.abc import Callable

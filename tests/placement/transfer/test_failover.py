@@ -1,7 +1,5 @@
 """Several brokers on one metadata store: crashes, hand-offs, lost sessions, and who wins when they meet."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any

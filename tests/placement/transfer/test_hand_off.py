@@ -1,7 +1,5 @@
 """The hand-off of a shard between living brokers: what producers and consumers see, and crashes in between."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any

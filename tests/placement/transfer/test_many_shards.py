@@ -1,7 +1,5 @@
 """What it costs to create, open, take over and hand off many shards, in calls to a real metadata server."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from contextlib import AsyncExitStack

@@ -1,7 +1,5 @@
 """After a crash or a restart, nobody waits for a grace period or a backoff that has no purpose any more."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 

@@ -1,7 +1,5 @@
 """A topic is used by Pulsar's clients or geo-replicated, whichever comes first."""
 
-from __future__ import annotations
-
 import pytest
 
 from magnetar.client import OrderRefused

@@ -1,7 +1,5 @@
 """Magnetar's own tools show Pulsar's clients, and start servers for them."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import httpx

@@ -1,7 +1,5 @@
 """Pulsar's HTTP routes change and show the same things as the native admin API, with the same permissions."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from contextlib import asynccontextmanager, closing

@@ -1,7 +1,5 @@
 """Pulsar's Java clients administer topics, look them up and use schemas through the HTTP routes."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

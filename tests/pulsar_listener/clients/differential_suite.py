@@ -3,8 +3,6 @@
 SEEDS and FIRST choose the histories. With REAL_PULSAR=1, Pulsar plays both sides, so a failure is not Magnetar's.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Pulsar's official clients run with their default settings on three brokers, while brokers and bookies are killed."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

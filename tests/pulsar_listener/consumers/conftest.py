@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import pytest
 
 from testing.pulsar_consumers import EXCLUSIVE, RawConsumer

@@ -1,7 +1,5 @@
 """Permits, acknowledgements and redeliveries."""
 
-from __future__ import annotations
-
 import pytest
 
 from magnetar.pulsar.protocol.frames import parse_content

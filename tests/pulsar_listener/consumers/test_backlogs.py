@@ -1,7 +1,5 @@
 """A backlog of single messages is read in runs: with little work for each, and with the same result as without."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections import Counter

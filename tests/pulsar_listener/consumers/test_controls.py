@@ -1,7 +1,5 @@
 """A subscription's pause and limits hold for Pulsar's own client."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Messages that their producer has delayed."""
 
-from __future__ import annotations
-
 import random
 import time
 

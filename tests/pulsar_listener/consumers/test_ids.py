@@ -1,7 +1,5 @@
 """Message ids, and the offsets that they acknowledge."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from magnetar.metadata.model.records import EPOCHS_SKIPPED, LostTail, RestoredEnd, ShardRecord, ShardState

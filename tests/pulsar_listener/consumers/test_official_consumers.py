@@ -1,7 +1,5 @@
 """Subscriptions, readers and seeks with Pulsar's own Python client."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import queue

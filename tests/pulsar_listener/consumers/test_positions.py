@@ -1,7 +1,5 @@
 """Seeks, and the last id that a consumer can receive."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

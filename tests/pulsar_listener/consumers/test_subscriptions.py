@@ -1,7 +1,5 @@
 """Who may attach to a subscription, and which partitions it covers."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """The schemas of Pulsar's clients are stored unchanged, numbered from 0, and checked by the topic's policy."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

@@ -1,7 +1,5 @@
 """When automatic balancing starts, waits and stops. The test advances the time and carries out the moves."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """What a broker contributes to fast drains: it times its writes, and ends its open ledgers at once."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

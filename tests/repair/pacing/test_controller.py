@@ -1,7 +1,5 @@
 """The pure parts of pacing: the brokers' judgement of writes, the controller and the window."""
 
-from __future__ import annotations
-
 import pytest
 
 from magnetar.ledger.pacing.controller import FIRST_RATE, FLOOR, STEP_S, UNLIMITED, RateController

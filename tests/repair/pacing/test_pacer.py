@@ -1,7 +1,5 @@
 """Real bookies copy a ledger beside a producer, through a slow disk or a narrow link, in simulated time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The rate holds over any period, changes at once, and unused bytes are saved up for a moment only."""
 
-from __future__ import annotations
-
 from hypothesis import given, settings
 from hypothesis import strategies as st
 

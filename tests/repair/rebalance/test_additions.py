@@ -1,7 +1,5 @@
 """Closed ledgers get the copies that their policy demands: in plans, and on real bookies."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator

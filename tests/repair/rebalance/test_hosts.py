@@ -3,8 +3,6 @@
 The first letter of a bookie's name is its host.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from dataclasses import replace

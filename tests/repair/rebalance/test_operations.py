@@ -1,7 +1,5 @@
 """The steps of a rebalancing: which copies are started, withdrawn or skipped, and that it ends."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 

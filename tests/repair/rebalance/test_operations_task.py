@@ -1,7 +1,5 @@
 """Rebalancing with real bookies in this process: started, run, interrupted and rolled back."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

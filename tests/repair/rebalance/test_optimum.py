@@ -3,8 +3,6 @@
 The solver may split segments. No plan can beat that optimum, so the bounds also hold for whole segments.
 """
 
-from __future__ import annotations
-
 import os
 import random
 from collections import Counter

@@ -1,7 +1,5 @@
 """The planner of moves: the rules of every plan, its result, and that it moves little."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Plans for striped segments, whose write sets depend on the order of the members."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from magnetar.repair.rebalance.planner import plan

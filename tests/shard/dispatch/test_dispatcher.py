@@ -1,7 +1,5 @@
 """Dispatchers in single situations: events in, effects compared."""
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Iterable
 

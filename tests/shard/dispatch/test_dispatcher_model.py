@@ -1,7 +1,5 @@
 """Dispatchers against a naive model of each message's state."""
 
-from __future__ import annotations
-
 from array import array
 
 import pytest

@@ -1,7 +1,5 @@
 """The dispatch task, with a log that refuses a read without suspending."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import cast
 

@@ -1,7 +1,5 @@
 """Changes to leases, and what the next owner of the shard reads of them."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

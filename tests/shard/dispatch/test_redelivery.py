@@ -1,7 +1,5 @@
 """Messages that consumers of a queue give back, over real gRPC."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

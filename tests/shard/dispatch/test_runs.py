@@ -1,7 +1,5 @@
 """A dispatcher that delivers runs gives each consumer exactly what it would give batch by batch."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """Tenants share the queue of batches that wait to be stored."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

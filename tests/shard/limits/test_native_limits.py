@@ -1,7 +1,5 @@
 """Limits as the client library experiences them. Times have lower bounds only, which hold on any machine."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from contextlib import AsyncExitStack

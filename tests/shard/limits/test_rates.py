@@ -1,7 +1,5 @@
 """Token buckets and reservations, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 

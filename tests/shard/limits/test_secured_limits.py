@@ -1,7 +1,5 @@
 """Limits in a cluster that enforces access control."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 import pytest

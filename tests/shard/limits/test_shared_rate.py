@@ -1,7 +1,5 @@
 """The pure parts of a subscription's limits: the shared bucket, the division into places, and the pause."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 

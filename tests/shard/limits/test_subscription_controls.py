@@ -1,7 +1,5 @@
 """Pauses and limits as Python consumers experience them. Times have lower bounds only, which hold on any machine."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter, defaultdict

@@ -1,7 +1,5 @@
 """The producer table, alone and against a naive model that keeps every batch."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 import pytest

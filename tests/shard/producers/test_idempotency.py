@@ -1,7 +1,5 @@
 """The table of idempotency keys, its stored form, and the fingerprints in a batch."""
 
-from __future__ import annotations
-
 import pytest
 
 from magnetar.shard.producers import idempotency

@@ -1,7 +1,5 @@
 """What children of splits and merges know of producers, against a model that keeps it for each slot."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import pytest

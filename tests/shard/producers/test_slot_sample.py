@@ -1,7 +1,5 @@
 """The sample of slots by which a busy shard is divided."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Which scheduled messages are published next: event by event, and against a model with random times and takeovers."""
 
-from __future__ import annotations
-
 import ctypes
 import gc
 import random

@@ -1,7 +1,5 @@
 """Which consumer of a stream gets which shard, and when a shard moves."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 

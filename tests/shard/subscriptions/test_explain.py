@@ -1,7 +1,5 @@
 """Which causes are named, in which order, for what the owners of shards report."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """The broker's filters agree with a plain comparison of each message's properties."""
 
-from __future__ import annotations
-
 import random
 
 from magnetar.shard.dispatch.dispatcher import LoadedBatch

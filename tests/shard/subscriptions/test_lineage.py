@@ -1,7 +1,5 @@
 """Which ancestors hold a shard back, from records alone."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Subscriptions in a topic whose shards were split or merged: the order of keys, seeks, and where they begin."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """How often the progress of subscriptions in a sealed shard is recorded."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Subscriptions and readers over a log whose reads and acknowledgements finish when the test completes them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator, Sequence
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """Where the messages are that a subscription has not acknowledged, and which of them an operator skips."""
 
-from __future__ import annotations
-
 from pyroaring import BitMap64
 
 from magnetar.managed_log.cursors.cursor import CursorTable

@@ -11,8 +11,6 @@ Whenever a copy is finished, these rules must hold:
 4. The copy does not replace a bookie in maintenance.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from datetime import timedelta

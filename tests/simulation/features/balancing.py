@@ -3,8 +3,6 @@
 One topic keeps its messages, and retention will soon delete those of another. `copies.py` checks each move.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A cluster of four or more bookies, whose operators move shards, repair ledgers and rebalance bookies."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

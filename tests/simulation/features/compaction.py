@@ -1,7 +1,5 @@
 """The shared topic is compacted, and has tombstones. Table views must have the last values, in both clusters."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from typing import Any

@@ -5,8 +5,6 @@ and open table views. In most seeds an operator splits and merges shards. `compa
 At the end, readers, table views and Kafka fetches must get the last values.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from contextlib import suppress

@@ -9,8 +9,6 @@
 5. The pause and the limits survive a restart and a switch.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, defaultdict
 from contextlib import suppress

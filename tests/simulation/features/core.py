@@ -1,7 +1,5 @@
 """The producers, consumers and readers of `workload.py`, with the checks of `oracle.py` and `checkers.py`."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 

@@ -1,7 +1,5 @@
 """The cluster has the metadata barrier, merges segments and keeps current ensembles, as every new cluster does."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from simulation.feature import Feature

@@ -1,7 +1,5 @@
 """Turns failure detection on, and makes brokers accuse each other at random. The workload's own rules must hold."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from dataclasses import replace

@@ -3,8 +3,6 @@
 The topic has shards on every broker, and its consumer has nothing pending when a fault begins.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager

@@ -12,8 +12,6 @@ The drill has no other faults, and adds these rules to those of the workload:
 4. The feature's topic has each confirmed message once, and in the order of its key.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection

@@ -1,7 +1,5 @@
 """A subscription has a filter. It gets every matching message and every tombstone, and no other message."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from simulation.engine import Site

@@ -1,7 +1,5 @@
 """The shared topic is replicated to a second cluster over a faulty link. A `Transition` changes the clusters' roles."""
 
-from __future__ import annotations
-
 import asyncio
 import fnmatch
 from contextlib import suppress

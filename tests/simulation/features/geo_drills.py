@@ -5,8 +5,6 @@ decides the mode, and whether an operator switches, fails over, or the link is d
 ended, both clusters must have the same messages and acknowledgements. One drill of `geo_scenarios.py` follows.
 """
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from typing import Any

@@ -3,8 +3,6 @@
 `history.py` finds a message that is stored twice, or that is confirmed and missing.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A Kafka consumer group reads the shared topic with `read_committed`, and commits its offsets."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import partial
 from typing import Any

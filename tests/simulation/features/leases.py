@@ -1,7 +1,5 @@
 """Gateways lease the messages of a queue. Their workers outlive them, and send receipts through any gateway."""
 
-from __future__ import annotations
-
 from collections import Counter
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass

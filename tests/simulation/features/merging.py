@@ -5,8 +5,6 @@ that merges, dissolved pages and trims inside merged segments meet the faults an
 operator turns offloading off and on, because only a topic that is not offloaded is merged.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from dataclasses import replace

@@ -5,8 +5,6 @@ acknowledge whole batches and parts of them, and ask for redeliveries. With `fil
 with `seeks`, one of them seeks.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence

@@ -1,7 +1,5 @@
 """The shared topic has a backlog quota, which makes producers wait or drops the oldest messages."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

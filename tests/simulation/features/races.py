@@ -1,7 +1,5 @@
 """Runs one race of `races/` on a cluster without other clients or faults."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from simulation.feature import Feature

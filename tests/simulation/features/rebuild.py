@@ -9,8 +9,6 @@ bookies' copies and the barrier, and leaves the checks of messages as they are. 
 4. All servers restart. The changes that no copy had are undone, also for the observers of the metadata.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from dataclasses import replace

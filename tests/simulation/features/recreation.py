@@ -3,8 +3,6 @@
 Nothing of the former topic may appear in the new one, and no position in it may make a consumer skip new messages.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from functools import partial

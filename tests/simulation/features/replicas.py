@@ -11,8 +11,6 @@ over racks, and some use strict placement.
 3. After the faults, every ledger that is not striped gets the copies of the last policy, and health agrees.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable

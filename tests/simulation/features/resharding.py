@@ -1,7 +1,5 @@
 """An operator splits and merges shards."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Applications schedule messages for the shared topic, and cancel some of them by the id that they have stored."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from datetime import timedelta

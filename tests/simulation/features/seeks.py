@@ -1,7 +1,5 @@
 """A subscription of the first cluster seeks backwards. It is local, because a replicated one cannot seek."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from simulation.engine import Site

@@ -5,8 +5,6 @@ second, there are no faults, and the steps are fixed: each feature leaves unfini
 restart or the primary changes, and each feature continues. `history.py` checks both stages.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from functools import partial, wraps

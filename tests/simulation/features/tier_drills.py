@@ -4,8 +4,6 @@ The workload, faults and checks are those of `core.py`, with topics that are off
 Afterwards, the run checks that no orphan stays, and makes one drill with a topic that is completely evicted.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Each cluster moves the shared topic to its own faulty object store. `bucket.py` checks the archives."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 

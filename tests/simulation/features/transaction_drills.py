@@ -5,8 +5,6 @@ output for it in the same transaction. Both sometimes stall, abort or die just b
 transactions, and splits and merges shards. `transaction_history.py` checks what consumers receive.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

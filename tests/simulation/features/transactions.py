@@ -1,7 +1,5 @@
 """Applications publish to the shared topic and acknowledge its queue in transactions, and abort some of them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from datetime import timedelta

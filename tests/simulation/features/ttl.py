@@ -1,7 +1,5 @@
 """The shared topic has a TTL. Subscriptions lose no younger message, and a new consumer gets no older one."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from typing import Any

@@ -5,8 +5,6 @@
    killed. All applications then continue, and the rules of `history.py` hold as if nothing had happened.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Races in compaction and table views."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

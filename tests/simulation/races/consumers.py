@@ -1,7 +1,5 @@
 """Races in acknowledgements, delays and dead letters."""
 
-from __future__ import annotations
-
 import asyncio
 
 from simulation.dead_letters import hasten

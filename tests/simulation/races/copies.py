@@ -1,7 +1,5 @@
 """Races in the moves of a closed ledger's replicas. `simulation/copies.py` checks each change of its record."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from functools import partial

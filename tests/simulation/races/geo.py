@@ -1,7 +1,5 @@
 """Races between two clusters. They use the steps of `geo_scenarios.py`."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

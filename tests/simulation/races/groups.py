@@ -1,7 +1,5 @@
 """Races of Kafka consumer groups between two clusters."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from typing import Any

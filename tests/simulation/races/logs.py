@@ -1,7 +1,5 @@
 """Races in a shard's log: new ledgers, takeovers and uploads."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from datetime import timedelta

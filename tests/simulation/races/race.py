@@ -1,7 +1,5 @@
 """The steps that races have in common."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Races of splits and merges with each other, with producers and with seeks."""
 
-from __future__ import annotations
-
 import asyncio
 
 from simulation.faults import HOUR_US

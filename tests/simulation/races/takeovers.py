@@ -1,7 +1,5 @@
 """Races in the takeover of many shards, whose metadata requests travel in batches."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from contextlib import AsyncExitStack

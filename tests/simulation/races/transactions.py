@@ -1,7 +1,5 @@
 """Races between the outcome of a transaction and its participants."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Any

@@ -9,8 +9,6 @@
 The ledgers of topics with the policy `erase_deleted` need only step 3.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace

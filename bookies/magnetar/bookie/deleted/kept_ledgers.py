@@ -4,8 +4,6 @@ The time of each ledger is stored in the bookie's own records, so that restarts 
 the ledgers of one hour, so a garbage collection usually rewrites only the newest and the oldest record.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import replace

@@ -4,8 +4,6 @@ The copy stores no change while it is being read, and brokers may be waiting for
 and the history of a topic is decoded once, however many of its shards have lost ledgers.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Sequence
 from contextlib import suppress

@@ -4,8 +4,6 @@ A restore hides its new topic until the copy is complete. The field `restoring` 
 name of the source and the restored time.
 """
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 

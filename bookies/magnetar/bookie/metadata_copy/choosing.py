@@ -1,7 +1,5 @@
 """Chooses the copy from which a cluster is rebuilt, and finds the bookies that might have a newer one."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 
 from magnetar.v1.bookie_pb2 import CopyStatus

@@ -13,8 +13,6 @@ Of the leased keys, the copy has only the last registration of each bookie, from
 A copy that is damaged or cannot be written is discarded and listed again, but only while the store has the cluster.
 """
 
-from __future__ import annotations
-
 import asyncio
 import zlib
 from collections.abc import Awaitable, Callable, Iterable, Sequence

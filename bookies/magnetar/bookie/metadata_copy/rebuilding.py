@@ -12,8 +12,6 @@ A rebuild is *exact* if it takes the newest records, and fewer bookies than an a
 none of the precautions for an old backup. An interrupted rebuild can be repeated.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import heapq

@@ -16,8 +16,6 @@ its record says which offsets it holds.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
 from typing import NamedTuple

@@ -5,8 +5,6 @@ its first start after the restore, before its copy follows the restored store an
 broker that already owns a shard notices the change at its next transaction, and opens the shard again.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress

@@ -4,8 +4,6 @@ A failure of this database therefore never stops the bookie. The database is cre
 below the feature level has none. It needs about 8 MiB of memory, whatever its size.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import Callable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """Serves a copy of the metadata. A bookie also does this while it waits for its cluster to be rebuilt."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial

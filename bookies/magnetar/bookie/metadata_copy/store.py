@@ -1,7 +1,5 @@
 """The interface of the ordered table that holds a copy of the metadata."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from typing import Protocol, TypeVar
 

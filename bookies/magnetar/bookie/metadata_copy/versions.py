@@ -15,8 +15,6 @@ The contents of the copy are the versions as of `CopyHeader.time_us`. A listing 
 and advances that time only when it is complete. An interrupted listing therefore leaves the old contents intact.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice

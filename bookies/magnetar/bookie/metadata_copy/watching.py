@@ -1,7 +1,5 @@
 """One watch of the cluster's prefix, which delivers only changes that continue a copy."""
 
-from __future__ import annotations
-
 import asyncio
 import zlib
 from collections.abc import Awaitable, Callable, Sequence

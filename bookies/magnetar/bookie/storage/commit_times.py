@@ -8,8 +8,6 @@ few percent of the commits are slightly slow, so most commits would run in the t
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from math import ceil
 
 SHORT_S = 0.002

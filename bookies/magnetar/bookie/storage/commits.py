@@ -4,8 +4,6 @@ Writing the batch never blocks: if RocksDB stalls writes, it raises an exception
 those that free space take turns through one lock. All functions block.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

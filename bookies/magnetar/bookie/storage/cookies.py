@@ -31,8 +31,6 @@ be missing. A second record stores the ledger id below which the scrub has found
 to copy it from another bookie.
 """
 
-from __future__ import annotations
-
 import asyncio
 import uuid
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ A compaction that meets the damage ends the bookie. Repair cannot prevent that, 
 other files. Each such table has an empty file of the same name in a folder beside the database.
 """
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from pathlib import Path

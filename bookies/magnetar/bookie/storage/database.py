@@ -15,8 +15,6 @@ check does not detect a disk that loses writes that it synced in the last second
 missing between the tables and the end of the log are found by reading the log before RocksDB replays it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field

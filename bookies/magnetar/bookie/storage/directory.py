@@ -1,7 +1,5 @@
 """The lock that restricts a data directory to one process at a time."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 from pathlib import Path

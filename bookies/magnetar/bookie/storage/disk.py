@@ -19,8 +19,6 @@ fills the remaining space with a 64 MiB copy, the operator deletes a subscriptio
 no segment is ever deleted.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 from magnetar.runtime.trend import STEPS_MIN, gone_in_s

@@ -16,8 +16,6 @@ The interface is implemented by `rocksdb.RocksEntryStore` and by an in-memory st
 A bookie wraps the former in `resuming.ResumingStore`, whose reads and changes may also raise StoreFull.
 """
 
-from __future__ import annotations
-
 import re
 import struct
 from collections.abc import Callable, Mapping, Sequence

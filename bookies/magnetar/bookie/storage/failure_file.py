@@ -4,8 +4,6 @@ After a failed fsync, the kernel marks the data in the page cache as written, al
 restarted bookie would read that data from the page cache and treat it as durable.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path

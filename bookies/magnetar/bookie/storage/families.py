@@ -1,7 +1,5 @@
 """Operations on one of RocksDB's column families, which both layouts of entries use."""
 
-from __future__ import annotations
-
 import struct
 import time
 from collections.abc import Iterator

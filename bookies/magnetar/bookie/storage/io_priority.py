@@ -9,8 +9,6 @@ memtables pile up, and when a store is being closed, which waits for its flush. 
 class, because nothing reports a backlog of compactions early enough to raise their priority in time.
 """
 
-from __future__ import annotations
-
 import threading
 from contextlib import suppress
 

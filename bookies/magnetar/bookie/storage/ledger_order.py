@@ -5,8 +5,6 @@ as its ledgers are deleted or moved. The key is `ledger_id u64 | entry_id u64`, 
 files, which RocksDB can rewrite only in the order of their age.
 """
 
-from __future__ import annotations
-
 import re
 import struct
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """The options of a bookie's RocksDB database and its column families."""
 
-from __future__ import annotations
-
 import os
 import random
 from pathlib import Path

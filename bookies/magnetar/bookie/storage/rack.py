@@ -1,7 +1,5 @@
 """Prevents a bookie from changing its rack while ledgers with strict placement rely on that rack."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 from magnetar.bookie.storage.cookies import BookieStartError

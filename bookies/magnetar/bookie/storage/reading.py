@@ -4,8 +4,6 @@ A ledger that was open when the store began to use generations has entries in bo
 copy in a generation is the newer one.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from itertools import accumulate

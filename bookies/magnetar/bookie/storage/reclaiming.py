@@ -4,8 +4,6 @@ The work is divided into steps, which run one after the other in one thread. Eac
 call can be cancelled at any time, and the steps of concurrent calls may alternate.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -6,8 +6,6 @@ tables of copied entries. Small groups are committed on the event loop while the
 column families.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor

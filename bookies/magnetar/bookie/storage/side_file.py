@@ -1,7 +1,5 @@
 """The side file, which holds the number of the last durable commit group outside of RocksDB."""
 
-from __future__ import annotations
-
 import os
 import struct
 import time

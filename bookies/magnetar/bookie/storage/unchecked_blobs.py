@@ -14,8 +14,6 @@ stored entries would appear to be absent, and a recovery could end a ledger too 
    tells an absent entry from a damaged one.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import rocksdict

@@ -1,7 +1,5 @@
 """Switches a store to the layout with generations once the cluster's feature level allows it."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

@@ -21,8 +21,6 @@ unflushed groups, the side file is therefore renamed, and a directory takes its 
 Replacing the pointer completes a move. The earlier steps can be repeated after a crash.
 """
 
-from __future__ import annotations
-
 import os
 import uuid
 from collections.abc import Callable, Iterator

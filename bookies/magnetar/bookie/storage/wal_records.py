@@ -7,8 +7,6 @@ in recycled files have the log number.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Iterator
 

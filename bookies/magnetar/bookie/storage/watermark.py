@@ -12,8 +12,6 @@ and fences that the bookie has acknowledged. The bookie then starts with an inco
 under an id that it has never seen. It remembers the earlier ids, which identify snapshots from before a restore.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

@@ -11,8 +11,6 @@ A late bookie is also saturated if it takes more writes than any punctual one. O
 Pure: the current time, in seconds, is passed as the argument `now`.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Collection
 from dataclasses import dataclass, field

@@ -16,8 +16,6 @@ idle ledger. Nothing is stored. As long as a bookie reports no load, every ledge
 Pure: the current time, in seconds, is passed as the argument `now`.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Measures a broker's ledgers, probes the bookies, and carries out the moves of `current.py`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Collection, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Prometheus metrics of a broker's current ensembles."""
 
-from __future__ import annotations
-
 from prometheus_client import CollectorRegistry, Counter, Gauge
 
 

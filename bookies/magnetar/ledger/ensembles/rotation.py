@@ -12,8 +12,6 @@ order changes, and the segments that begin afterwards go to emptier bookies. No 
 Pure: the current time, in seconds, is passed as the argument `now`.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 from math import inf, log

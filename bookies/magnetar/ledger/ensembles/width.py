@@ -7,8 +7,6 @@ minutes with room to spare, it shrinks by one ensemble at a time.
 Pure: the current time, in seconds, is passed as the argument `now`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from math import inf

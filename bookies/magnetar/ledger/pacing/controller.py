@@ -14,8 +14,6 @@ Rates are in bytes of copies per second. Other work is converted to that unit (s
 Pure: the current time, in seconds, is passed as the argument `now`.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 from magnetar.metadata.model.records import COPY_BYTES_PER_S

@@ -6,8 +6,6 @@ Bookies cannot call brokers. Each broker therefore keeps one report in flight, a
 responds. An idle bookie holds the response back until it has work, so the controller starts with current reports.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator

@@ -3,8 +3,6 @@
 Pure: the current time, in seconds, is passed as the argument `now`.
 """
 
-from __future__ import annotations
-
 from math import exp
 
 AVERAGE_S = 5.0

@@ -7,8 +7,6 @@ compared to BURST_S.
 Pure: the current time, in seconds, is passed as the argument `now`.
 """
 
-from __future__ import annotations
-
 BURST_S = 0.05
 """By default, unused budget accumulates for at most this long."""
 

@@ -1,7 +1,5 @@
 """Reports a broker's write latency to each bookie, and learns how fast it works (see `ledger/pacing/pacer.py`)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

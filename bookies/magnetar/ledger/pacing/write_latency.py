@@ -9,8 +9,6 @@
 Pure: the current time, in seconds, is passed as the argument `now`.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from math import inf
 from statistics import median_low

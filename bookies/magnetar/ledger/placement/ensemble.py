@@ -24,8 +24,6 @@ Rules:
 Pure: the registered bookies and the source of randomness are passed as arguments.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace

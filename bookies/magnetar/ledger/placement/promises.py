@@ -7,8 +7,6 @@ striped: another member would change every write set of such a ledger. No ledger
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import dataclass, field
 

@@ -13,8 +13,6 @@ limit while members are down, and one compare-and-set changes the members and th
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import lru_cache
 

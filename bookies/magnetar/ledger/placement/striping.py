@@ -7,8 +7,6 @@ An arrangement therefore counts as the best if no exchange of two members and no
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 from functools import lru_cache
 from itertools import combinations

@@ -4,8 +4,6 @@ The directory is only a hint for placing ledgers and reaching bookies; it may be
 contents relies on it. While the metadata store is unavailable, the directory keeps its last known state.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import OrderedDict

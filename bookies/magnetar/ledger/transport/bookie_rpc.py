@@ -8,8 +8,6 @@ count it.
 Entries are sent as envelopes. An envelope is an entry with its header and checksum (see `magnetar.wire.envelope`).
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Generator, Iterator, Sequence
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ Messages are encoded as lists of byte strings, so that envelopes are copied only
 (columns) are read as slices, because in protobuf finishing an iteration costs as much as reading ten values.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from itertools import chain, repeat

@@ -1,7 +1,5 @@
 """Calls to a bookie's copy of the metadata, which has the cluster's records and their recent history."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from typing import Protocol, TypeVar
 

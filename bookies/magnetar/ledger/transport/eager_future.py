@@ -4,8 +4,6 @@ An asyncio future defers its callbacks to a later iteration of the event loop. T
 gets a response from several bookies.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Generator
 from typing import Any

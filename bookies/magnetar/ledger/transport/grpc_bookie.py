@@ -6,8 +6,6 @@ after it breaks. When a stream breaks, calls that were in flight complete withou
 queued are sent on the next stream, unless that stream cannot be opened. The delay between attempts grows.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence

@@ -1,7 +1,5 @@
 """Checks whether a bookie responds. A session in the metadata store does not prove that calls reach the bookie."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Protocol, runtime_checkable

@@ -7,8 +7,6 @@ The same holds if the operator cancelled a round.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 

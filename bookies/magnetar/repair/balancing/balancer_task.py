@@ -10,8 +10,6 @@ seconds, the balancer does the following:
 5. Store the state and its reason if they have changed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping

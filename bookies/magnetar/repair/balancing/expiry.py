@@ -12,8 +12,6 @@ A wrong estimate costs only a needless copy or a delay.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple

@@ -15,8 +15,6 @@ differences up to what one bookie has received in the last day. That does not ap
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace

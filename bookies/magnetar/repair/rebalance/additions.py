@@ -12,8 +12,6 @@ Adding a copy is a move whose source is NEW_COPY. The rules are:
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 from itertools import permutations

@@ -8,8 +8,6 @@ The child has a low priority only if no request waits for it. On a saturated mac
 second of CPU time beyond the client's timeout, and each retry would start from the beginning.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os

@@ -8,8 +8,6 @@ Bookies are numbered, and a set of bookies is a bit mask, because a cluster can 
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field
 

@@ -13,8 +13,6 @@ No step raises a disk above the fullest one.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Sequence
 from itertools import pairwise

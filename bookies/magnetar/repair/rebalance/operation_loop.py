@@ -5,8 +5,6 @@ store, so the next elected process can take over. An operation is read again whe
 throttled it, and when a condition in one of its transactions fails.
 """
 
-from __future__ import annotations
-
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence

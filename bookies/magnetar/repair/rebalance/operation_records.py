@@ -1,7 +1,5 @@
 """Reads rebalancing operations, and the metadata snapshots on which decisions about them are based."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
 

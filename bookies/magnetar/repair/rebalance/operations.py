@@ -24,8 +24,6 @@ therefore examined in every step. A ledger can have several moves, which run one
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from math import inf

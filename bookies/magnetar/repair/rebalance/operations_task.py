@@ -9,8 +9,6 @@ A pass (see `operation_loop.py`) does the following for each unfinished operatio
    transaction fails, the next pass decides again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 

@@ -32,8 +32,6 @@ The steps are:
 Pure: a plan is a function of one metadata snapshot.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, replace

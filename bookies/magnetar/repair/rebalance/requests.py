@@ -4,8 +4,6 @@ By the time a call returns, the request has been stored in the metadata store. A
 request; the process that runs the operation reads it from the store.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence

@@ -5,8 +5,6 @@ Each copy goes to the emptiest disk that may have it. `leveling.py` can still ch
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import replace

@@ -26,8 +26,6 @@ The size of the network does not depend on the number of segments.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field

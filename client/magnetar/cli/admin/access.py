@@ -1,7 +1,5 @@
 """`magnetar access`: manages grants, tokens and the access mode."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """`magnetar tier list`, `verify` and `restore`, which work with the archives of topics."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """`magnetar cluster backup` and `restore`, which connect directly to the metadata store to copy its contents."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, NamedTuple, TypedDict

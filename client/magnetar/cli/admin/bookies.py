@@ -1,7 +1,5 @@
 """`magnetar bookies`: the storage nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

@@ -1,7 +1,5 @@
 """`magnetar brokers`: lists, drains and forgets brokers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Annotated

@@ -1,7 +1,5 @@
 """`magnetar cluster`: the health, repair and feature level of the whole cluster."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer

@@ -1,7 +1,5 @@
 """`magnetar topics compact`: compacts a topic immediately."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Annotated
 
 import typer

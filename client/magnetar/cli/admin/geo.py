@@ -1,7 +1,5 @@
 """`magnetar geo`: replicates namespaces to another cluster, and changes which cluster is the primary."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Awaitable, Callable, Iterable, Iterator

@@ -1,7 +1,5 @@
 """`magnetar geo verify`: compares the two copies of a replicated namespace."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """`magnetar ledgers`: inspects and recovers the replicated segments that store the topics."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Annotated
 

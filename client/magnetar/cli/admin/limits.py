@@ -1,7 +1,5 @@
 """`magnetar limits`: shows and changes the limits of namespaces and principals."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 from typing import TYPE_CHECKING, Annotated, Any
 

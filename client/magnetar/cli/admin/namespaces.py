@@ -1,7 +1,5 @@
 """`magnetar namespaces`: lists namespaces, and manages the policy that their topics share."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """`magnetar pipelines`: manages the state that pipelines have stored in the cluster."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Annotated
 
 import typer

@@ -4,8 +4,6 @@ Each command shows the effective policy values and their sources, or changes the
 `runtime/policies.py`.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Awaitable, Callable
 from enum import Enum, StrEnum

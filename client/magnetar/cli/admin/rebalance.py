@@ -1,7 +1,5 @@
 """`magnetar rebalance`: moves segments between bookies, or shards between brokers, until each has its even share."""
 
-from __future__ import annotations
-
 import asyncio
 import enum
 import itertools

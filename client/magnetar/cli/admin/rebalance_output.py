@@ -1,7 +1,5 @@
 """The human-readable output of `magnetar rebalance`: plans, operations and progress."""
 
-from __future__ import annotations
-
 import sys
 from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence

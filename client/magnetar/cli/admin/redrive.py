@@ -1,7 +1,5 @@
 """`magnetar topics redrive`: publishes dead letters again."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """`magnetar topics split` and `merge`: split and merge shards while they are in use."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Annotated

@@ -1,7 +1,5 @@
 """`magnetar schemas`: manages the schemas of the messages in topics."""
 
-from __future__ import annotations
-
 import enum
 import graphlib
 import json

@@ -1,7 +1,5 @@
 """`magnetar tier`: manages the object store to which older segments move."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Annotated
 
 import typer

@@ -1,7 +1,5 @@
 """`magnetar topics`: topics and their shards."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """`magnetar transactions`: lists, describes and aborts transactions."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Annotated
 
 import typer

@@ -1,7 +1,5 @@
 """`magnetar why`: why messages of a topic are not delivered."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from shlex import quote
 from typing import TYPE_CHECKING, Annotated

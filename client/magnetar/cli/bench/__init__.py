@@ -12,8 +12,6 @@ subcommands share these modules:
 Loads are built from `payloads`, `topics`, `schedule`, `latencies`, `backlog` and `tail`.
 """
 
-from __future__ import annotations
-
 import typer
 
 from magnetar.cli.bench.catch_up import catch_up

@@ -1,7 +1,5 @@
 """A backlog: messages that are published before the measurement, and consumers that read it to its end."""
 
-from __future__ import annotations
-
 import asyncio
 import enum
 from collections.abc import AsyncIterator, Sequence

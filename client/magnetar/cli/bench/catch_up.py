@@ -1,7 +1,5 @@
 """`magnetar bench catch-up`: reads an uncached backlog, alone or alongside live traffic (the *tail*)."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

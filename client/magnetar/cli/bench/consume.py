@@ -1,7 +1,5 @@
 """`magnetar bench consume`: reads from the broker's cache with one or more concurrent stream subscriptions."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator

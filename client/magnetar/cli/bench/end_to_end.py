@@ -1,7 +1,5 @@
 """`magnetar bench end-to-end`: measures the latency from producer to consumer."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """`magnetar bench failover`: publishes at a rate while a broker is killed or a bookie is stopped."""
 
-from __future__ import annotations
-
 import enum
 import signal
 import time

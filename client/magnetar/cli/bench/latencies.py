@@ -1,7 +1,5 @@
 """A histogram of latencies: any number of them in bounded memory, exact to three digits."""
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left
 from collections import Counter

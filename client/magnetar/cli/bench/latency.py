@@ -1,7 +1,5 @@
 """`magnetar bench latency`: measures the time to store single messages, sent sequentially or at a fixed rate."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from magnetar.cli.bench.load import Load

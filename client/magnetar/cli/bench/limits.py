@@ -1,7 +1,5 @@
 """The limits of this machine: how fast its disk and gRPC are without Magnetar."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import statistics

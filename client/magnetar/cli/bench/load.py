@@ -1,7 +1,5 @@
 """Defines a load, which is the workload that a subcommand measures, and the results of one run."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager

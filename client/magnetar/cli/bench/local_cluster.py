@@ -1,7 +1,5 @@
 """A cluster of real processes on this host that lasts as long as one command: a metadata server, bookies, brokers."""
 
-from __future__ import annotations
-
 import json
 import select
 import subprocess

@@ -1,7 +1,5 @@
 """Reads the kernel's counters for a process and for the machine's cores."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from dataclasses import dataclass

@@ -6,8 +6,6 @@
 4. Probe again. The better result is the limit, because other work on the machine can only make a probe slower.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

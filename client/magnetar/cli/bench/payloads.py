@@ -1,7 +1,5 @@
 """Payloads and keys, made before the measurement: random bytes, repetitive text, or rows of a file."""
 
-from __future__ import annotations
-
 import csv
 import gzip
 import os

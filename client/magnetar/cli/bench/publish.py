@@ -1,7 +1,5 @@
 """`magnetar bench publish`: publishes as fast as possible or at a rate, with `send`, `send_nowait` or `send_many`."""
 
-from __future__ import annotations
-
 import asyncio
 import enum
 import time

@@ -1,7 +1,5 @@
 """`magnetar bench queue`: consumers of one queue share a backlog, and acknowledge each message individually."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager

@@ -1,7 +1,5 @@
 """Prints a result as a table."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from magnetar.cli.framework.output import emit_table, note

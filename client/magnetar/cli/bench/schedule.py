@@ -7,8 +7,6 @@ time during which a call was due but all workers were waiting for slow responses
 more run duration.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable

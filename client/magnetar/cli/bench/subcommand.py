@@ -1,7 +1,5 @@
 """Builds the subcommand for a load from its own options, the shared options, and the steps of a measurement."""
 
-from __future__ import annotations
-
 import inspect
 import sys
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A live tail: messages at a constant rate, and a consumer that receives each of them at once."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import struct

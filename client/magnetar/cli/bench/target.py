@@ -1,7 +1,5 @@
 """The measured cluster: a running one, or one that is started for the measurement."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import tempfile

@@ -1,7 +1,5 @@
 """Topics for one measurement, and producers for them."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence

@@ -1,7 +1,5 @@
 """`magnetar consume`: prints the messages of a subscription and acknowledges those that were read."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Awaitable, Sequence

@@ -1,7 +1,5 @@
 """`magnetar mirror`: mirrors PostgreSQL tables into topics."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """`magnetar outbox`: creates a transactional outbox, checks its schemas, and publishes, shows and repairs its rows."""
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

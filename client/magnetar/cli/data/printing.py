@@ -9,8 +9,6 @@ Sockets are treated as pipes, because some programs, such as Node.js programs, g
 standard output. Windows cannot inspect pipes, so there they are treated as files.
 """
 
-from __future__ import annotations
-
 import asyncio
 import enum
 import errno

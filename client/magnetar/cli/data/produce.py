@@ -1,7 +1,5 @@
 """`magnetar produce`: sends lines, CSV rows or JSON objects from a file or stdin to a topic."""
 
-from __future__ import annotations
-
 import asyncio
 import codecs
 import enum

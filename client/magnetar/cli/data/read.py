@@ -1,7 +1,5 @@
 """`magnetar read`: prints the messages of a topic without changing anything."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json

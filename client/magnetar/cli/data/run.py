@@ -1,7 +1,5 @@
 """`magnetar run`: runs the pipeline of a file."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import importlib.util

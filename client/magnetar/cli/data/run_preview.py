@@ -1,7 +1,5 @@
 """`magnetar run --dry-run`: shows what a start would do with each step, and the columns that the steps see."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import TYPE_CHECKING, NamedTuple
 

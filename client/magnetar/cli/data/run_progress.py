@@ -1,7 +1,5 @@
 """Shows the progress of `magnetar run`, as one updating line on a terminal and otherwise as periodic lines."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import sys

@@ -1,7 +1,5 @@
 """`magnetar sql`: runs a query over the stored messages of topics, without changing anything."""
 
-from __future__ import annotations
-
 import signal
 import sys
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Prints the results of `magnetar sql`, one page of rows at a time."""
 
-from __future__ import annotations
-
 import enum
 import hashlib
 import os

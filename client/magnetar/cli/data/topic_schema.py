@@ -1,7 +1,5 @@
 """Applies a topic's schema to the messages of `magnetar produce`, or warns that they are sent without it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Runs a command with the shared options and one event loop, and turns each error into a line and an exit code."""
 
-from __future__ import annotations
-
 import asyncio
 import enum
 import gc

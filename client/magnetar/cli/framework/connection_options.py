@@ -4,8 +4,6 @@
 with these variables set from its command line or, for options not given there, from the context file.
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
 import os

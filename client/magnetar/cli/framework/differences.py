@@ -1,7 +1,5 @@
 """The report of a command that compares two copies of the same data: its differences, table, JSON and exit code."""
 
-from __future__ import annotations
-
 import enum
 from collections import Counter
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Warns of changes that let topics delete stored messages, by the rules with which `magnetar apply` asks."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """The output of commands: data on stdout, as a table or as JSON; everything else on stderr."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

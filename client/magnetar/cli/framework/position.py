@@ -1,7 +1,5 @@
 """Parses the positions and times in options, and turns mistakes into usage errors."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 

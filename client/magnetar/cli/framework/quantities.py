@@ -1,7 +1,5 @@
 """Parsers for size, rate and period options, such as 1.5 GiB, 50MB/s and 36h. They raise typer.BadParameter."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import wraps
 

@@ -1,7 +1,5 @@
 """Tells the user of a destructive command how to undo it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 

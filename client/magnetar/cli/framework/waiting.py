@@ -1,7 +1,5 @@
 """Prints on stderr what a command is waiting for. Each cause is printed once, however many shards it affects."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

@@ -5,8 +5,6 @@ A compressed megabyte can expand to gigabytes, so the size of each output block 
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Protocol

@@ -6,8 +6,6 @@ apart, so any other input that is not UTF-8 needs `--encoding`.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import codecs
 import re
 from collections.abc import Iterator

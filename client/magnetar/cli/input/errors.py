@@ -3,8 +3,6 @@
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 
 class MalformedInput(Exception):
     """The input cannot be read: the message names the line, the cause and the remedy."""

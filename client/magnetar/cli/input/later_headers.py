@@ -8,8 +8,6 @@ it. Other resemblances are reported.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from magnetar.cli.input.errors import MalformedInput
 from magnetar.cli.input.table import UNKNOWN, Header
 

@@ -5,8 +5,6 @@ Either kind could be data, so the rows are sent, and only reported.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import re
 
 from magnetar.cli.input.table import Dialect

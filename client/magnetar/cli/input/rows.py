@@ -12,8 +12,6 @@ with LF or CRLF. The output does not depend on how the input was split into chun
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import codecs
 import enum
 import json

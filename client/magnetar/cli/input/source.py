@@ -1,7 +1,5 @@
 """Reads the messages for `produce` from a file, a pipe, a terminal or the command line."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import stat

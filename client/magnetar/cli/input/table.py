@@ -7,8 +7,6 @@ separator but only one value, a comment with one value, and Excel's `sep=;` line
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import unicodedata

@@ -1,7 +1,5 @@
 """Reads a cluster through Kafka's protocol. It creates no topic, joins no group and commits no offset."""
 
-from __future__ import annotations
-
 import marshal
 import time
 import warnings

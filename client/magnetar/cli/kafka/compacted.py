@@ -4,8 +4,6 @@ The messages that both have must be in the same order, and each key must have th
 in a temporary SQLite file, so memory does not grow with the number of keys.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Collection, Iterator
 from contextlib import closing

@@ -4,8 +4,6 @@ Both clusters may be in use. The comparison reads the groups before the messages
 one. Whatever happens in the old cluster meanwhile therefore appears as lag, and not as a copy that is ahead.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections import defaultdict
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ A copy has other offsets, so messages are matched by a digest of their key, valu
 partition's end must have been fixed before the old one's, so that every copy that is read has its original in view.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field

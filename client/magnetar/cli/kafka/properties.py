@@ -3,8 +3,6 @@
 No error message contains a value from the file, apart from the path of a certificate store.
 """
 
-from __future__ import annotations
-
 import io
 import re
 import ssl

@@ -1,7 +1,5 @@
 """Finds what cannot be carried over from the old cluster, before anything is copied."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from functools import partial
 

@@ -3,8 +3,6 @@
 They refer to the client properties files instead of repeating their values.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

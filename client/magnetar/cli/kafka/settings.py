@@ -1,7 +1,5 @@
 """Which topic settings a migration has to carry over, and when."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """`magnetar kafka compare`: its options, its progress and its output."""
 
-from __future__ import annotations
-
 import enum
 import re
 import sys

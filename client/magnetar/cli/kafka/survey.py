@@ -1,7 +1,5 @@
 """What the checks before and after copying share: the selected topics, the report, and the walk over partitions."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

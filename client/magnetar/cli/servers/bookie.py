@@ -1,7 +1,5 @@
 """`magnetar bookie`: a storage node."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Annotated
 
 import typer

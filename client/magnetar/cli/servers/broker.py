@@ -1,7 +1,5 @@
 """`magnetar broker`: runs one or more brokers, which serve topics."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 

@@ -1,7 +1,5 @@
 """`magnetar certs`: certificates for the servers of a cluster."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """`magnetar console`: a web UI for the cluster. A standalone server runs a console in its own process."""
 
-from __future__ import annotations
-
 import signal
 import sys
 import threading

@@ -3,8 +3,6 @@
 A standalone server also runs a gateway, within the server's process.
 """
 
-from __future__ import annotations
-
 import gc
 import importlib
 import re

@@ -1,7 +1,5 @@
 """How to add the server to an installation that has only the client and the command."""
 
-from __future__ import annotations
-
 import sys
 
 from magnetar.runtime.extras import NOT_ON_WINDOWS, install_command

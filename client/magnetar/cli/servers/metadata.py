@@ -1,7 +1,5 @@
 """`magnetar metadata`: the metadata store of a cluster."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from magnetar.cli.framework.command import Output, OutputOption

@@ -1,7 +1,5 @@
 """The part of `magnetar cluster restore` that takes the metadata from the bookies instead of a file."""
 
-from __future__ import annotations
-
 import time
 from datetime import UTC, datetime
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Runs a server process for a subcommand: loads or shows its settings, and prints a line when it is ready."""
 
-from __future__ import annotations
-
 import gc
 import importlib
 import logging

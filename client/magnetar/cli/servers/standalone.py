@@ -1,7 +1,5 @@
 """`magnetar standalone`: everything in one process."""
 
-from __future__ import annotations
-
 from dataclasses import asdict, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated

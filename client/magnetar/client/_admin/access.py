@@ -1,7 +1,6 @@
 """Access control, available as `client.admin.access`: grants, tokens, and the enforcement mode."""
 
-from __future__ import annotations
-
+import builtins
 import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
@@ -224,7 +223,7 @@ class AccessTokens(AdminCalls):
         response = await self._call("CreateToken", request, access_pb2.CreateTokenResponse)
         return NewToken(*_token_fields(response.token), response.secret)
 
-    async def list(self) -> list[AccessToken]:
+    async def list(self) -> builtins.list[AccessToken]:
         """Returns all tokens, without their secrets."""
         response = await self._ask("ListTokens", access_pb2.ListTokensRequest(), access_pb2.ListTokensResponse)
         return [AccessToken(*_token_fields(token)) for token in response.tokens]
@@ -246,7 +245,7 @@ class KafkaAcls(AdminCalls):
 
     _service = ACCESS_SERVICE
 
-    async def list(self, principal: str | None = None, topic: str | None = None) -> list[KafkaAcl]:
+    async def list(self, principal: str | None = None, topic: str | None = None) -> builtins.list[KafkaAcl]:
         """Returns the ACLs that the caller may manage.
 
         Args:
@@ -310,7 +309,7 @@ class AccessControl(AdminCalls):
         *,
         subscriptions: str = "*",
         dry_run: bool = False,
-    ) -> list[AccessGrant]:
+    ) -> builtins.list[AccessGrant]:
         """Grants a principal actions on topics, and returns all of the principal's grants.
 
         See `AccessGrant` for the meaning of the arguments.
@@ -325,7 +324,7 @@ class AccessControl(AdminCalls):
         *,
         subscriptions: str | None = None,
         dry_run: bool = False,
-    ) -> list[AccessGrant]:
+    ) -> builtins.list[AccessGrant]:
         """Revokes actions from the principal's grants that name exactly these topics and subscriptions.
 
         Args:
@@ -349,7 +348,7 @@ class AccessControl(AdminCalls):
         *,
         revoke: bool = False,
         dry_run: bool,
-    ) -> list[AccessGrant]:
+    ) -> builtins.list[AccessGrant]:
         named = [actions] if isinstance(actions, str) else actions
         grant = access_pb2.Grant(
             principal=principal, topics=topics, actions=map(_action, named), subscriptions=subscriptions
@@ -361,7 +360,7 @@ class AccessControl(AdminCalls):
 
     async def list(
         self, principal: str | None = None, topic: str | None = None, by: str | None = None
-    ) -> list[AccessGrant]:
+    ) -> builtins.list[AccessGrant]:
         """Returns the grants on topics that the caller administers.
 
         Args:

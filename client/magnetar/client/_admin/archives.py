@@ -1,7 +1,5 @@
 """The part of `client.admin.tier` that verifies archives and restores topics from them."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The reasons why a subscription receives no messages, as returned by `client.admin.subscriptions.explain`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from datetime import datetime

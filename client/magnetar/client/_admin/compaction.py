@@ -1,7 +1,5 @@
 """Compacts topics on request."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The admin API that pauses a subscription, and limits its rate and concurrency."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime

@@ -1,7 +1,5 @@
 """The admin API for geo-replication, which copies namespaces to another cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import builtins
 import math

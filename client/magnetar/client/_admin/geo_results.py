@@ -1,7 +1,5 @@
 """The results of `client.admin.geo`."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from magnetar.client._compat import keep_compatible

@@ -1,7 +1,5 @@
 """The admin API for the offsets of Kafka consumer groups."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import asdict, dataclass
 from datetime import datetime

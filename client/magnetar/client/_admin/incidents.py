@@ -1,7 +1,5 @@
 """The incidents in a health check: failed servers, with the problems that follow from them."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import UTC, datetime
 

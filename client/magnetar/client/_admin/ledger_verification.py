@@ -1,7 +1,5 @@
 """Compares the replicas of a ledger. Used by both the ledger API and the rebalance API."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from magnetar.client._compat import keep_compatible

@@ -1,7 +1,6 @@
 """The admin API for the limits of namespaces and principals."""
 
-from __future__ import annotations
-
+import builtins
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import TypedDict, Unpack
@@ -101,7 +100,7 @@ class Limits(AdminCalls):
         request = limits_pb2.ConfigureLimitsRequest(principal=principal, dry_run=dry_run)
         return await self._configure(request, values, unset)
 
-    async def list(self) -> list[LimitsDescription]:
+    async def list(self) -> builtins.list[LimitsDescription]:
         """Returns the effective limits of each namespace and principal that sets a limit of its own."""
         response = await self._ask("ListLimits", limits_pb2.ListLimitsRequest(), limits_pb2.ListLimitsResponse)
         return [_description(limits) for limits in response.limits]

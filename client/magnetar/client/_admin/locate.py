@@ -1,7 +1,5 @@
 """The location and state of a message, as returned by `client.admin.subscriptions.locate`."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Literal, TypeAlias

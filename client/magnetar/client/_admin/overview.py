@@ -1,7 +1,5 @@
 """Results that cover all topics: storage usage, the subscription search, and the details of a broker."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from magnetar.client._compat import keep_compatible

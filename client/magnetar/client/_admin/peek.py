@@ -1,7 +1,5 @@
 """The unacknowledged messages of a subscription, as returned by `client.admin.subscriptions.peek`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import datetime

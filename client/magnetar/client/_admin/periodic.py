@@ -9,8 +9,6 @@ If two clusters accept producers, the instances at the standby go second. The pr
 so the standby discards theirs as duplicates too.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

@@ -3,8 +3,6 @@
 The wire encoding of each setting follows from its row in the table in `runtime/policies.py`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Checks that the servers of a cluster can reach each other, and that this client can reach the brokers."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import Iterable, Iterator, Mapping, Sequence

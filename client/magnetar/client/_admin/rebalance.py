@@ -1,7 +1,6 @@
 """The admin API that rebalances bookies and brokers, and verifies the copied data."""
 
-from __future__ import annotations
-
+import builtins
 import secrets
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -138,7 +137,7 @@ class Rebalance(LedgerVerifier):
         response = await self._call("ApplyRebalance", request, rebalance_pb2.ApplyRebalanceResponse)
         return replace(described_operation(response.operation), notes=tuple(response.notes))
 
-    async def list(self) -> list[RebalanceOperation]:
+    async def list(self) -> builtins.list[RebalanceOperation]:
         """Returns all operations that the cluster remembers, oldest first."""
         response = await self._ask(
             "ListRebalances", rebalance_pb2.ListRebalancesRequest(), rebalance_pb2.ListRebalancesResponse

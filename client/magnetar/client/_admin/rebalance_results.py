@@ -1,7 +1,5 @@
 """Rebalance plans, operations and moves, converted from broker responses. Plans can also be saved as JSON."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import asdict, dataclass, replace
 from datetime import datetime

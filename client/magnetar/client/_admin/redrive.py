@@ -12,8 +12,6 @@
    they are still waiting for the next redrive. The first failure stops the redrive.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -3,8 +3,6 @@
 The fields match the documented JSON format, which `dataclasses.asdict` produces.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime

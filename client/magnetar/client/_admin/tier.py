@@ -1,7 +1,5 @@
 """The admin API for tiered storage, which moves older segments from the bookies to an object store."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 

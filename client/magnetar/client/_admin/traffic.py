@@ -1,7 +1,5 @@
 """The traffic of a cluster, as `client.admin.cluster.traffic` returns it, and the overview in a health check."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from magnetar.client._admin.undo.window import UndoWindow, undo_window

@@ -1,7 +1,6 @@
 """The admin API for the transactions of native clients and Kafka producers."""
 
-from __future__ import annotations
-
+import builtins
 from dataclasses import dataclass
 
 from magnetar.client._compat import keep_compatible
@@ -58,7 +57,7 @@ class Transactions(AdminCalls):
 
     _service = TRANSACTION_SERVICE
 
-    async def list(self, topic: str | None = None) -> list[TransactionDescription]:
+    async def list(self, topic: str | None = None) -> builtins.list[TransactionDescription]:
         """Returns the transactions that are open or not settled in all their shards, oldest first.
 
         The open transaction of a native client is listed once it has lasted a second.

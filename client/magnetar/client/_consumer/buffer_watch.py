@@ -13,8 +13,6 @@ Key-ordered consumers never release their buffer in this way, because releasing 
 later messages of the same key that are still in flight.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

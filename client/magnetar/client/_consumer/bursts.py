@@ -14,8 +14,6 @@ help. The acknowledgements of these messages collect in the inbox, and leave tog
 7. An ack timeout starts when a message is prefetched, so the messages that a burst leaves over are put back at its end.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from functools import cached_property

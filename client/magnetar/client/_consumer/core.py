@@ -3,8 +3,6 @@
 The core owns a `TopicConsumer` for each topic. `SingleTopic` has one, and `multi_topic.SeveralTopics` has any number.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from abc import ABC, abstractmethod

@@ -14,8 +14,6 @@ worker could use, or would start in a burst with the others after a stall. Relea
    nearest shard would always win.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager

@@ -6,8 +6,6 @@ more jobs wait. Handlers that block therefore get a thread each, whereas one thr
 The threads belong to an executor, so the process waits for running handlers when it exits.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections import deque

@@ -4,8 +4,6 @@ Handler threads and the event loop share the worker's `Workload` under one lock.
 because threads that queue up for it would then switch on every message. It waits for the event loop instead.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Hashable

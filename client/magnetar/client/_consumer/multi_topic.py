@@ -4,8 +4,6 @@ All topics share one receive queue, which serves them round-robin. A topic that 
 other topics continue. `topic_selection.py` decides which topics are read and where reading starts.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import Counter

@@ -7,8 +7,6 @@ topic. A topic also waits while the broker of a higher-priority topic may still 
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 

@@ -9,8 +9,6 @@ delivered without waiting, for a period equal to the total time that they waited
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 WAITS_MAX = 10

@@ -3,8 +3,6 @@
 The client's event loop responds to the probes, so a handler that blocks that loop also fails them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager, suppress

@@ -1,7 +1,5 @@
 """The core of a reader that receives the messages of all shards in publish-time order."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from typing import Any

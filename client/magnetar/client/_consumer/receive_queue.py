@@ -6,8 +6,6 @@ messages. Batches that were delivered before a seek are dropped.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from contextlib import suppress

@@ -4,8 +4,6 @@ A collection that also holds other values may be the application's state, with f
 message. It is a mere value, and the search ends at the first such item.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Iterator
 from concurrent.futures import Future

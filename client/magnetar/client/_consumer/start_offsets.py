@@ -5,8 +5,6 @@ This applies to readers and new subscriptions.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from magnetar.client._fetcher.ancestors import ancestors_of, begin_at

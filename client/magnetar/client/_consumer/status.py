@@ -5,8 +5,6 @@ acknowledgement that failed and was not awaited, or a shard that was unreachable
 has responded by the time of that call.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from magnetar.client._core.lifetime import Lifetime

@@ -8,8 +8,6 @@ A *worker* is one call of `QueueConsumer.run`.
 3. A forked child has no workers, so it gets the earlier handler back.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -5,8 +5,6 @@ fetchers too, because they may hold messages that the application has not receiv
 order in which the application receives parent and child shards.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -12,8 +12,6 @@
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 

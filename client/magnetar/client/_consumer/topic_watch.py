@@ -1,7 +1,5 @@
 """Watches which topics match a consumer's patterns, failing over from one broker to the next."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable, Sequence

@@ -19,8 +19,6 @@ to return it to the broker for redelivery.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Hashable
 

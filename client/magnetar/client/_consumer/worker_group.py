@@ -6,8 +6,6 @@
 3. `/livez` does not depend on the cluster, because restarting the process would not end an outage.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Mapping

@@ -7,8 +7,6 @@ of them, or with one that has failed or has returned work. Such a job gets a tas
 because a task costs several times as much as the rest of a job.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

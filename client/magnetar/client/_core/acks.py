@@ -14,8 +14,6 @@ does not redeliver them. The client drops any that arrive anyway.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from math import ceil

@@ -1,7 +1,5 @@
 """Converts received messages to pyarrow columns. This is the only client module that needs pyarrow."""
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Sequence
 

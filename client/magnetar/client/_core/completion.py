@@ -6,8 +6,6 @@ listener is called once, when the completion ends or is replaced by other comple
 Pure: this module does no I/O and uses no event loop.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from magnetar.client.errors import MagnetarError

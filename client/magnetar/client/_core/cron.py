@@ -3,8 +3,6 @@
 Pure: this module does no I/O, apart from loading the time zone.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from datetime import UTC, datetime, timedelta, timezone, tzinfo
 from zoneinfo import ZoneInfo

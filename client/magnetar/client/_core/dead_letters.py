@@ -7,8 +7,6 @@ between copying and acknowledging, the dead letter topic stores it only once.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from hashlib import blake2b

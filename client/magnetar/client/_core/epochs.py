@@ -1,7 +1,5 @@
 """Acquires the next epoch of a producer name or of a topic's exclusive access."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Protocol

@@ -8,8 +8,6 @@ objects, which ends the threads, and a child that lacks a thread gets an error t
 If gevent has patched threads or `select`, gRPC's thread and the event loop would deadlock.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import sys

@@ -1,7 +1,5 @@
 """The two hooks through which `magnetar.integrations.tracing` extends the client. Both are None if tracing is off."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Any, Protocol

@@ -6,8 +6,6 @@ costs. A thread that makes many calls therefore posts them through a `Window`, w
 A call is handed over with a single `append`, so Ctrl-C cannot leave half of it behind.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections import deque

@@ -3,8 +3,6 @@
 gRPC does not reveal its sockets, so they are recognized by an option that it sets on them. Works only on Linux.
 """
 
-from __future__ import annotations
-
 import _socket
 import os
 import socket

@@ -4,8 +4,6 @@ Windows only records a signal, and does not interrupt a thread that waits for a 
 deliver the signal to another thread. The main thread therefore waits in slices, between which Python runs its handlers.
 """
 
-from __future__ import annotations
-
 import signal
 import sys
 import threading

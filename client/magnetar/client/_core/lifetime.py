@@ -3,8 +3,6 @@
 Each object is entered once, closed once, and used only in the event loop and process in which its client was entered.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

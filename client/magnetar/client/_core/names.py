@@ -1,7 +1,5 @@
 """Validates the names that applications supply."""
 
-from __future__ import annotations
-
 from magnetar.client.errors import InvalidArgument
 from magnetar.wire.filters import Filter, InvalidFilter, Where, filter_of
 from magnetar.wire.names import InvalidName, TopicName, check_name

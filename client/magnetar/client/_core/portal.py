@@ -1,7 +1,5 @@
 """An event loop in its own thread, for blocking callers."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading

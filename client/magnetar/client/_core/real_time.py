@@ -3,8 +3,6 @@
 Timeouts must expire under a frozen clock, and times that brokers compare with their own clocks must be real.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The broker's confirmation that a producer's messages are stored. Pure."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

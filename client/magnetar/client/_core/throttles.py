@@ -1,7 +1,5 @@
 """Converts the argument `throttle`, which is a rate or "auto", to the fields of a request."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 from magnetar.client.errors import InvalidArgument, MagnetarError

@@ -7,8 +7,6 @@ sorting.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from itertools import takewhile
 from math import inf
 

@@ -4,8 +4,6 @@ Only the client tracks these timeouts, so they survive shard handoffs and reconn
 consumer disconnects, its messages are redelivered in any case.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Iterable, Mapping, Sequence

@@ -3,8 +3,6 @@
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 
 class ShardAssignment:
     """Collects the shards that were gained and lost between calls of `on_shards`.

@@ -7,8 +7,6 @@ The callback runs only while the application asks for more messages. At that poi
 the earlier messages or knows which tasks are working on them. No message is received until the callback has returned.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextvars import ContextVar

@@ -9,8 +9,6 @@
 If a step fails or this process exits, the message is redelivered after the delay, and its next consumer starts over.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -4,8 +4,6 @@ The messages that arrive here are only *offers*. They end with the handle, and n
 receive a message only after the broker has confirmed its lease. `broker.proto` describes the requests.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from math import ceil

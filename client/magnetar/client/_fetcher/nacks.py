@@ -15,8 +15,6 @@ Both return a message to the broker for redelivery, but only a nack counts as a 
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass

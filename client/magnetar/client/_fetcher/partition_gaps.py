@@ -12,8 +12,6 @@ whose last stored value is affected is *uncertain*:
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_right
 from collections.abc import Sequence

@@ -8,8 +8,6 @@ on the order in which the partitions are read.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator
 

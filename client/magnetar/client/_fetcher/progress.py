@@ -38,8 +38,6 @@ The invariants, and what threatens each of them:
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from enum import Enum
 from itertools import repeat

@@ -1,7 +1,5 @@
 """The fetcher for a queue subscription, whose messages are acknowledged, nacked or released one by one."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterable, Mapping, Sequence, Set
 from contextlib import suppress

@@ -11,8 +11,6 @@ merged shard records where it began, because one parent may be deleted. If it ha
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

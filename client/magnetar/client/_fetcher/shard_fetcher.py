@@ -7,8 +7,6 @@ the broker may deliver. The package docstring defines the other terms.
 `StreamFetcher` also acknowledges and seeks, and a `QueueFetcher` nacks as well.
 """
 
-from __future__ import annotations
-
 import logging
 from abc import abstractmethod
 from collections.abc import Callable, Sequence, Set

@@ -1,7 +1,5 @@
 """The fetcher for a stream subscription, which has one active consumer per shard and cumulative acknowledgements."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 

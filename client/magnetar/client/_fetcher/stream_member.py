@@ -1,7 +1,5 @@
 """What a stream consumer tells the brokers so that they can decide when its shards move."""
 
-from __future__ import annotations
-
 import math
 from datetime import timedelta
 from typing import NamedTuple

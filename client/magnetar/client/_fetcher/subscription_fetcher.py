@@ -3,8 +3,6 @@
 Unconfirmed requests are sent again, in order, after a reconnect. `progress.py` decides how they affect deliveries.
 """
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress

@@ -17,8 +17,6 @@ That reasoning holds only if the view has not read from the shard's ancestors ye
 The view also fails if retention has deleted messages of a later shard before it is opened (`retention_gaps.py`).
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 from dataclasses import dataclass, field

@@ -9,8 +9,6 @@
    reopens the shard at its ack floor.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Sequence
 

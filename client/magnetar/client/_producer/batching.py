@@ -12,8 +12,6 @@ has its message now.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_right
 from collections import deque

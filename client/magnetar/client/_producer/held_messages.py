@@ -5,8 +5,6 @@ Their receipts refer to a placeholder batch, and follow the messages as they do 
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from magnetar.client._producer.batching import Batch

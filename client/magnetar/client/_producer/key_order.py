@@ -7,8 +7,6 @@
 4. An outage, the deletion of the topic or the end of the producer is the fault of no message, and interrupts the call.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime

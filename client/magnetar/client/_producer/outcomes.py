@@ -1,7 +1,5 @@
 """Waits for the messages of one call, and reports a failure so that the caller knows what was stored."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Generator, Iterable
 from typing import TypeAlias

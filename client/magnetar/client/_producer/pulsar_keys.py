@@ -6,8 +6,6 @@ slots of that partition, as brokers do for Pulsar's producers, so that key-order
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import base64
 import struct
 from collections.abc import Callable, Mapping

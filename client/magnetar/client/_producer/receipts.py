@@ -10,8 +10,6 @@ A message's outcome counts as *seen* once the application waits for it, register
 `Batch.listened` counts these messages, so that the producer does not report their errors a second time.
 """
 
-from __future__ import annotations
-
 import asyncio
 from bisect import bisect_right
 from collections.abc import Callable, Generator, Sequence

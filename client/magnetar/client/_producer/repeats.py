@@ -1,7 +1,5 @@
 """Removes messages from a batch that a broker has rejected because of their idempotency keys."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 

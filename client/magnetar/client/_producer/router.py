@@ -14,8 +14,6 @@ A key hashes to one of 65,536 *slots*, and the topic's *layout* assigns a range 
    already stored a higher sequence number.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -7,8 +7,6 @@ The schedule is an ordinary topic, created by the first scheduled message. A sch
 stored once, like any other message.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Mapping

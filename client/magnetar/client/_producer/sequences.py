@@ -8,8 +8,6 @@ producer skipped it. `ProducerChain.runs` finds the numbers that an earlier prod
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections import deque
 

@@ -5,8 +5,6 @@ stored. It never moves back. When a split or merge replaces the shard, its batch
 other shard producers. Batches are encoded when the connection is ready to send them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """A timeout that starts again whenever a broker reports that a rate limit delays the producer."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

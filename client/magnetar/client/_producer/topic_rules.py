@@ -7,8 +7,6 @@ the rules can change at any time and older brokers do not send them.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 

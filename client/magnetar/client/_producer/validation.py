@@ -1,7 +1,5 @@
 """Validates messages before they are sent, and converts them to bytes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TypeAlias, cast
 from uuid import UUID

@@ -5,8 +5,6 @@ fastavro does not apply logical types to defaults, so a date would be a number i
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -5,8 +5,6 @@ fastavro reads a month as 30 days, and writes every 30 days as a month, so this 
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import struct
 from datetime import timedelta
 from typing import Any

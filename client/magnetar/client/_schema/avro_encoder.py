@@ -10,8 +10,6 @@ milliseconds since 1970 for a timestamp. A missing field gets its default, or No
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Collection, Mapping
 from datetime import date, datetime, time, timedelta

@@ -6,8 +6,6 @@ small payload could crash the process or exhaust its memory. A one-megabyte deci
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Mapping

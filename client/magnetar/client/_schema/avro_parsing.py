@@ -5,8 +5,6 @@ Avro allows a `fixed` type of size 0, and stored messages may have one. fastavro
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 _EMPTY = "magnetar-empty"

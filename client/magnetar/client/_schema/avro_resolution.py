@@ -8,8 +8,6 @@ type with a conversion function. fastavro's compiled reader can use it without a
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from copy import deepcopy
 from operator import itemgetter

@@ -4,8 +4,6 @@ An encoder accepts a value only if a consumer with the same schema reads it back
 libraries are imported only when a producer or consumer uses such a schema.
 """
 
-from __future__ import annotations
-
 import json
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping

@@ -3,8 +3,6 @@
 Schemas never change, so each is fetched once. A schema that does not exist yet may be registered later.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from codecs import BOM_UTF8

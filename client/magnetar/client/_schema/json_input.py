@@ -1,7 +1,5 @@
 """Converts JSON text to the format of a registered schema, for `magnetar produce --schema`."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Mapping
 from decimal import Decimal

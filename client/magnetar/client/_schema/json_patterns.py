@@ -5,8 +5,6 @@ A pattern that is valid in Python keeps its Python meaning, because released pro
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 import unicodedata

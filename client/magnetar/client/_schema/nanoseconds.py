@@ -3,8 +3,6 @@
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import re
 from datetime import datetime, timedelta, tzinfo
 from typing import Any, Self, SupportsIndex, cast

@@ -6,8 +6,6 @@ the integers in a `Struct`. Fields of the types `float` and `double` take the ne
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import re
 from decimal import Decimal
 from typing import Any

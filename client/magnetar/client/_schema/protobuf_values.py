@@ -5,8 +5,6 @@ schema, in the format of Kafka's serialisers: a count, followed by the index of 
 single 0 means the first message type.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC
 from typing import Any, TypeAlias

@@ -1,8 +1,7 @@
 """The client of the cluster's schema registry, available as `client.admin.schemas`."""
 
-from __future__ import annotations
-
 import base64
+import builtins
 import json
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -149,7 +148,7 @@ class Schemas(AdminCalls):
             raise InvalidArgument(f"an exported schema needs subject, version, id and schema ({error!r})") from None
         return (await self._call("ImportSchema", request, pb.ImportSchemaResponse)).is_new
 
-    async def check(self, subject: str, schema: SchemaLike) -> list[str]:
+    async def check(self, subject: str, schema: SchemaLike) -> builtins.list[str]:
         """Returns the reasons why the schema is incompatible with earlier versions, or an empty list if it is
         compatible.
 
@@ -161,7 +160,7 @@ class Schemas(AdminCalls):
         request = pb.CheckSchemaRequest(subject=subject, schema=message)
         return list((await self._ask("CheckSchema", request, pb.CheckSchemaResponse)).problems)
 
-    async def list(self) -> list[SchemaSubject]:
+    async def list(self) -> builtins.list[SchemaSubject]:
         """Returns the subjects of all topics on which the client has any permission."""
         request, found = pb.ListSubjectsRequest(limit=PAGE_SIZE), list[SchemaSubject]()
         while True:

@@ -1,7 +1,5 @@
 """Serializes values to payloads for a producer that has a schema."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any
 

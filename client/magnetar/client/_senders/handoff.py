@@ -1,7 +1,5 @@
 """Lets any thread add messages to a producer."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from magnetar.client._producer.batching import OutgoingMessage

@@ -1,7 +1,5 @@
 """The producer that `Client.producer` creates while tracing is on."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, Protocol

@@ -1,7 +1,5 @@
 """Holds the messages of a transaction until it hands them to a producer."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """Administrative calls and results that the public API does not export."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import datetime
 

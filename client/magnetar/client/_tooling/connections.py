@@ -1,7 +1,5 @@
 """How the client reaches brokers, and how a blocking client reaches its event loop."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """The state behind consumers, readers, table views and workers, for tools that extend them."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from typing import Any
 

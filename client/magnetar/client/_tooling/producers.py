@@ -1,7 +1,5 @@
 """Operations on producers that applications do not need, such as validating without sending."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime
 from typing import Any, TypeAlias

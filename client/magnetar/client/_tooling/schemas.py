@@ -1,7 +1,5 @@
 """The codecs of schemas, and the lookups in the schema registry that decoding needs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Lets a tracing library observe the producers and handlers of this process."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from magnetar.client._core import hooks

@@ -1,7 +1,5 @@
 """The client's rules for names, messages and dead letters, for tools that must apply the same rules."""
 
-from __future__ import annotations
-
 from magnetar.client._core.dead_letters import REASON, REASON_CHARACTERS_MAX, TIME, copied_properties, reason_of
 from magnetar.client._core.names import checked_filter, checked_name, checked_namespace, full_topic
 from magnetar.client._core.text_forms import Duration

@@ -5,8 +5,6 @@ the coordinator has reported that all shards have stored the outcome of the id's
 have the same coordinator.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

@@ -1,7 +1,5 @@
 """Sends admin requests, which any broker can handle."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TypeVar
 

@@ -1,7 +1,5 @@
 """Tracks the known brokers, and sends the requests that any broker can handle."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

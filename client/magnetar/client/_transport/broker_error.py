@@ -1,7 +1,5 @@
 """The client's internal representation of broker errors, and their conversion to public errors."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from magnetar.client.errors import (

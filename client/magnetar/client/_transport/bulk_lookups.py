@@ -5,8 +5,6 @@ A lookup that such a call leaves open is sent alone after all, because another b
 are all lookups while the brokers are too old for bulk calls.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import deque

@@ -17,8 +17,6 @@ A handle represents one producer or consumer on one shard, and keeps its own sta
 reason to its handles.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -5,8 +5,6 @@ file. When a context is used, the other environment variables are ignored, so th
 another cluster.
 """
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass
 from pathlib import Path

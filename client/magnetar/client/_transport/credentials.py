@@ -3,8 +3,6 @@
 A token is sent only over TLS, and never appears in an error, a log or a `repr`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import os

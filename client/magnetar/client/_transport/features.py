@@ -1,7 +1,5 @@
 """Checks the cluster's feature level before the client uses a feature that older brokers would mishandle."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

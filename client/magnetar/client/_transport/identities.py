@@ -5,8 +5,6 @@ when its server is recreated, restored or replaced by another region. All other 
 and only the broker that this cluster means may answer there.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from magnetar.rpc.addressing import OWNER_METHODS, PROBE_METHOD

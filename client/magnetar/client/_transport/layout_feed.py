@@ -5,8 +5,6 @@ could not tell it from a quiet topic. The client therefore keeps a *spare* strea
 becomes the main stream when the main stream ends, or when its broker no longer lists the main stream's broker.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -7,8 +7,6 @@ If there is no bystander, a second watch at another broker reports when the push
 consumer that only waits for messages could not tell a frozen broker from a quiet topic otherwise.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

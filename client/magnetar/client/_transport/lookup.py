@@ -8,8 +8,6 @@ call (`bulk_lookups.py`). Both pushed and requested layouts go to all listeners 
 A broker without a session marks its layouts as stale, and the client uses them only as a last resort.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -22,8 +22,6 @@ still owns the shard. The link does not trust the layout alone, because the layo
 If a consumer left the true owner, messages that its application is still processing would go to other consumers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

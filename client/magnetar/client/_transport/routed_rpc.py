@@ -1,7 +1,5 @@
 """Sends each call along the route to its broker (see `routes.py`). The layers above use only advertised addresses."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine
 from typing import Any, TypeVar

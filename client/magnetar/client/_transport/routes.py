@@ -15,8 +15,6 @@ address may be a tunnel, and the server at the advertised address on this host m
 copy with the same identity.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -1,7 +1,5 @@
 """The client's RPC layer: byte-level calls and streams to brokers, implemented with gRPC."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable

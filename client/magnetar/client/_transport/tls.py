@@ -4,8 +4,6 @@ gRPC reports only that a handshake failed or that the connection was closed. Thi
 with Python's `ssl` module, which reports the cause.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from pathlib import Path

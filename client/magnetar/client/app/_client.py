@@ -1,7 +1,5 @@
 """`shared` and the client that it returns."""
 
-from __future__ import annotations
-
 import inspect
 import signal
 import weakref

@@ -9,8 +9,6 @@ gRPC works in a forked child only if the parent had no open client (see `_core/f
 A client that runs workers, or that the application holds, stays open, and the child cannot connect.
 """
 
-from __future__ import annotations
-
 import atexit
 import logging
 import os

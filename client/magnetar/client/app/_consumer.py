@@ -1,7 +1,5 @@
 """A queue consumer that is declared in advance, and is open only while a worker runs it."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import asynccontextmanager, contextmanager

@@ -8,8 +8,6 @@ The result waits in another thread, and the worker continues with its next jobs.
 result, and perhaps its messages. With MAGNETAR_POOL_FLUSH=wait, the worker itself waits.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import threading

@@ -1,7 +1,5 @@
 """A producer that opens on its first use, and again whenever it has become unusable."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import weakref

@@ -6,8 +6,6 @@ so the signal's `send` is wrapped. RQ forks for each job and has no hook for lib
 job's outcome are wrapped.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from functools import wraps

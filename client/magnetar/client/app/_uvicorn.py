@@ -5,8 +5,6 @@ ends without running its `atexit` functions. Uvicorn has no hook for libraries, 
 change how the application stops, so `Server.shutdown` is wrapped instead.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import sys

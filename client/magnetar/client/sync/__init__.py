@@ -12,8 +12,6 @@ The coroutines of `magnetar.client` are blocking calls here, and receipts and ac
 `concurrent.futures.Future` objects. Each client has one background thread. Objects can be used from several threads.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from magnetar.client import _lazy

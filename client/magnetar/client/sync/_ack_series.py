@@ -4,8 +4,6 @@ An acknowledgement of a stream includes all earlier messages, so the loop applie
 own future.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from operator import attrgetter

@@ -1,7 +1,5 @@
 """The blocking form of the admin API."""
 
-from __future__ import annotations
-
 from collections.abc import (
     Callable,
 )

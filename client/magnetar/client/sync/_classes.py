@@ -1,7 +1,5 @@
 """Lets `mock.patch("magnetar.client.sync.Producer")` and similar patches change the objects that the client creates."""
 
-from __future__ import annotations
-
 import sys
 from typing import cast
 

@@ -1,7 +1,5 @@
 """The blocking client, which creates all other blocking objects."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import (
     Callable,

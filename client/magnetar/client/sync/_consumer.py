@@ -1,7 +1,5 @@
 """Blocking consumers and readers."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections.abc import (

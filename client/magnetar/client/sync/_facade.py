@@ -1,7 +1,5 @@
 """The base classes of blocking objects, which wrap objects that live in the client's event loop."""
 
-from __future__ import annotations
-
 from collections.abc import (
     Callable,
     Coroutine,

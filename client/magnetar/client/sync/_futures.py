@@ -4,8 +4,6 @@ Most programs ignore most of these futures, and a full `Future` costs more than 
 its lock and its lists only on first use, and all futures of one batch or ack group share one listener.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The blocking form of a periodic message."""
 
-from __future__ import annotations
-
 from datetime import datetime
 
 from magnetar.client._admin import periodic as aio_periodic

@@ -1,7 +1,5 @@
 """The blocking producer."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import (
     Callable,

@@ -1,7 +1,5 @@
 """The blocking table view."""
 
-from __future__ import annotations
-
 from collections.abc import (
     AsyncIterator,
     ItemsView,

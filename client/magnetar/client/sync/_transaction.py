@@ -1,7 +1,5 @@
 """The blocking transaction."""
 
-from __future__ import annotations
-
 from collections.abc import (
     Iterable,
     Mapping,

@@ -19,8 +19,6 @@ The cluster starts in about a second. Use one cluster for the whole test session
 are due. `message` builds a message for a handler, and `drain` runs a handler in the test's own thread.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Implements the functions of `magnetar.client.testing` that call a handler without a worker."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Implements the functions of `magnetar.client.testing` that wait for messages or deliver them early."""
 
-from __future__ import annotations
-
 import asyncio
 
 from magnetar.client._admin.results import SubscriptionDescription

@@ -4,8 +4,6 @@ A thread sends them while the block goes on. The server thus works at the same t
 waits for the result of one of its tasks does not hang.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections import defaultdict

@@ -3,8 +3,6 @@
 Each exchange has one topic, which consumers read without a subscription. A consumer that dies leaves nothing behind.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import Callable

@@ -5,8 +5,6 @@ the last step, so the other steps find the call on the stack. If a version of ko
 applies to each attempt to publish.
 """
 
-from __future__ import annotations
-
 import inspect
 import sys
 from collections.abc import Iterator, Mapping

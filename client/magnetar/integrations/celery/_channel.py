@@ -7,8 +7,6 @@ Declaring a queue creates nothing, because only its bindings show whether it nee
 the first message is sent or received.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """The errors of the transport."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from kombu.exceptions import ChannelError

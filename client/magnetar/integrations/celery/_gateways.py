@@ -1,7 +1,5 @@
 """Sends HTTP requests to whichever gateway responds. Every request that the transport sends is safe to repeat."""
 
-from __future__ import annotations
-
 import _socket
 import json
 import os

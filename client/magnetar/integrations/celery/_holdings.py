@@ -13,8 +13,6 @@
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass

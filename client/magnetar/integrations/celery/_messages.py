@@ -5,8 +5,6 @@ The body is the payload, unchanged. The property `kombu` has everything else as 
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 from collections.abc import Mapping

@@ -4,8 +4,6 @@ These threads outlast an outage by retrying. If they reported it, Celery would c
 tasks, which would then run twice.
 """
 
-from __future__ import annotations
-
 import atexit
 import logging
 import os

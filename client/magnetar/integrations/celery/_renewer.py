@@ -4,8 +4,6 @@ The thread shares no lock and no connection with other threads, because gevent's
 dict of leases and sets their attributes, both of which are atomic.
 """
 
-from __future__ import annotations
-
 import _thread
 import sys
 from collections import defaultdict, deque

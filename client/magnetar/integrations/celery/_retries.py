@@ -1,7 +1,5 @@
 """Paces and logs the attempts of a thread that retries until it is stopped."""
 
-from __future__ import annotations
-
 import logging
 from math import inf
 from time import monotonic

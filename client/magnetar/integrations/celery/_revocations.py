@@ -7,8 +7,6 @@ Celery then discards the task and reports that as usual.
 A worker starts with the revocations that can apply to new tasks. It reads older ones only when it pulls an older task.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import threading

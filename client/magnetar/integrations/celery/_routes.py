@@ -1,7 +1,5 @@
 """Exchanges and bindings, which only the sending process knows. The broker stores none."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Publishes the messages of one connection."""
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Mapping

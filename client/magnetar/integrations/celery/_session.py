@@ -1,7 +1,5 @@
 """The state that the channels of one connection share."""
 
-from __future__ import annotations
-
 import os
 import socket
 from collections.abc import Mapping, Sequence

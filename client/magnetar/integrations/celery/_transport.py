@@ -1,7 +1,5 @@
 """The kombu transport, which opens connections and delivers their messages in the thread that consumes."""
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

@@ -10,8 +10,6 @@
 A connection inside a transaction belongs to a test, and is left alone.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from types import TracebackType
 from typing import Any

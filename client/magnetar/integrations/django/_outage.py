@@ -8,8 +8,6 @@ A handler must not be the test of whether the database is back, because it may s
    that the worker does not cycle through its whole backlog.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading

@@ -1,7 +1,5 @@
 """An outbox that uses the current thread's database connection."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Generic
 

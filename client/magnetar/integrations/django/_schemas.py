@@ -1,7 +1,5 @@
 """The part of `manage.py check --deploy` that asks the registry about the project's schemas."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.conf import settings

@@ -1,7 +1,5 @@
 """The setting MAGNETAR, and the shared client that connects with it."""
 
-from __future__ import annotations
-
 import sys
 import weakref
 from collections.abc import Mapping

@@ -9,8 +9,6 @@ then block each other in a project that has never had a conflict. For the same r
 left alone, as is a project that sets `transaction_mode` itself.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 import sqlite3

@@ -1,7 +1,5 @@
 """The project's workers: those that `@worker` declares in `workers.py` modules, and one for each queue of tasks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from functools import partial
 from typing import Any, NamedTuple, TypeVar

@@ -1,7 +1,5 @@
 """Registers the application and its system checks with Django."""
 
-from __future__ import annotations
-
 from django.apps import AppConfig
 from django.core import checks
 from django.db.backends.signals import connection_created

@@ -3,8 +3,6 @@
 The columns are those of `magnetar.integrations.outbox.table_sql`.
 """
 
-from __future__ import annotations
-
 from django.db import models
 from django.db.models.functions import Now
 

@@ -5,8 +5,6 @@
 Each queue is a topic, and `manage.py magnetar_worker` runs the tasks. Results are not stored.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

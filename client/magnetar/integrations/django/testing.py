@@ -1,7 +1,5 @@
 """Runs a project's relay and workers inside a test, where they see the test's transaction."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Sequence
 from functools import partial
 from inspect import iscoroutine

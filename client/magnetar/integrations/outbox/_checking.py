@@ -1,7 +1,5 @@
 """Finds the schemas that their topics would refuse, before the code that declares them is deployed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial

@@ -3,8 +3,6 @@
 Every statement is a transaction of its own, so a relay that is paused between statements holds no lock.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import sqlite3

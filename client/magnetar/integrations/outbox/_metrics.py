@@ -3,8 +3,6 @@
 Each scrape asks the database, so the age of the oldest row keeps growing while the relay waits for the cluster.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Callable, Iterator

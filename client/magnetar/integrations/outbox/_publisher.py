@@ -7,8 +7,6 @@
    if it may, and registers the schemas.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field

@@ -11,8 +11,6 @@
 The thread that calls `run` talks to the database, and the client's event loop talks to the cluster.
 """
 
-from __future__ import annotations
-
 import logging
 import signal
 from collections.abc import Callable, Sequence

@@ -4,8 +4,6 @@ A relay never does this by itself, because it overrides the registry's decision.
 its bytes, and Avro is encoded again only if that preserves every field.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from contextlib import closing

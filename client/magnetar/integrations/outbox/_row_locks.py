@@ -5,8 +5,6 @@ incomplete. The locks are taken on the connections that the flush uses, or the f
 taken in its order, or they could deadlock with the flush of a transaction that sends no message.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -4,8 +4,6 @@ A row holds its schema instead of a schema id, because the application must be a
 unavailable. The relay registers the schema and adds the id.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Inserts messages into the outbox table, through whichever database library the application uses."""
 
-from __future__ import annotations
-
 import uuid
 import weakref
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """The outbox in an application that uses SQLAlchemy. Importing this module needs that package."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import sqlalchemy as sa

@@ -3,8 +3,6 @@
 A row with an `error` is *failed*. It *holds back* the other rows with the same topic and key until it is deleted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from contextlib import closing
 from dataclasses import dataclass

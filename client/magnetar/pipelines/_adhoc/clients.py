@@ -1,7 +1,5 @@
 """Gives the functions for notebooks and scripts a blocking client."""
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING
 

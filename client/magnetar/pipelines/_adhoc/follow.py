@@ -5,8 +5,6 @@ Any other query runs again on all rows, which are kept in DuckDB. If the columns
 that topic is read again.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Generator, Iterator
 from contextlib import ExitStack, suppress

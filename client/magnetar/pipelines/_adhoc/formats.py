@@ -1,7 +1,5 @@
 """Converts the result of an ad hoc query to text, Parquet or Arrow, without changing any value."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from typing import Any

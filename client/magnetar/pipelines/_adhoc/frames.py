@@ -7,8 +7,6 @@ Readers apply the newest schema to all rows, whereas pandas infers the types of 
 follows earlier ones therefore takes their types where it can, and is refused if its types would change their values.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import sys

@@ -1,7 +1,5 @@
 """Runs a pipeline from a notebook or a script."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from functools import partial

@@ -3,8 +3,6 @@
 The scan uses readers instead of subscriptions, so the cluster stores no state for it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine, Generator, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any, TypeVar

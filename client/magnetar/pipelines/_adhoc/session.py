@@ -8,8 +8,6 @@
 4. The result is kept in a temporary table until the query has finished, so the caller never sees rows of a failed run.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import tempfile

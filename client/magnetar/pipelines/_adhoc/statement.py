@@ -5,8 +5,6 @@ Message columns, such as `_offset`, behave like hidden columns: a query can name
 Pure: DuckDB only parses the query and does not run it.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection
 

@@ -6,8 +6,6 @@ become a dead letter: the columns change, and the caller converts the earlier ro
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace

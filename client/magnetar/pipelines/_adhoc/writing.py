@@ -1,7 +1,5 @@
 """Publishes the rows of a data frame, as JSON with a registered schema that keeps the types of the columns."""
 
-from __future__ import annotations
-
 import json
 import warnings
 from contextlib import suppress

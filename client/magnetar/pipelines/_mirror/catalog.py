@@ -3,8 +3,6 @@
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 SERVER = """
 SELECT current_setting('wal_level'), pg_is_in_recovery(), quote_ident(rolname),
   rolreplication OR rolsuper

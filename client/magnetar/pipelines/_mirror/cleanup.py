@@ -4,8 +4,6 @@ A slot makes PostgreSQL keep its log, so a failed first run removes what it has 
 reject the updates of a table that has lost its replica identity, so such a table leaves the publication.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack, suppress
 

@@ -11,8 +11,6 @@ A slot that was dropped and created again can also have passed the landmark. Its
 mirror stores each position that it confirms after the landmark.
 """
 
-from __future__ import annotations
-
 from magnetar.pipelines._mirror.pgoutput import Begin, Commit, Token, parse
 from magnetar.pipelines._mirror.replication import STATUS_S, ChangeStream
 from magnetar.pipelines._mirror.state import Landmark

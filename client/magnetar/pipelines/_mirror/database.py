@@ -1,7 +1,5 @@
 """The ordinary connection of a mirror: it inspects the catalog, and manages the publication and the slot."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import secrets

@@ -4,8 +4,6 @@ A message would count as a row, so the mirror registers the topic's schema again
 returns, its definition becomes the newest schema again.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from contextlib import suppress

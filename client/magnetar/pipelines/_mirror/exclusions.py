@@ -12,8 +12,6 @@ A published value cannot be taken back, so every doubt is decided against publis
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 from typing import Any, NamedTuple
 

@@ -5,8 +5,6 @@ waiting. A second connection therefore watches each transaction that locks table
 is a loop inside PostgreSQL, so it also works while the broker or the mirror's own process is stalled.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import AsyncIterator, Sequence

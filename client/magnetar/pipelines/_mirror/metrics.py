@@ -1,7 +1,5 @@
 """Metrics of a running mirror, in Prometheus's format."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from prometheus_client import CollectorRegistry, start_http_server

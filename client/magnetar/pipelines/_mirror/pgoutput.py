@@ -6,8 +6,6 @@ number) is a byte position in PostgreSQL's write-ahead log.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import struct
 from enum import Enum
 from typing import NamedTuple, TypeAlias

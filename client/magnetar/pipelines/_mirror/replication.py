@@ -3,8 +3,6 @@
 The messages are described in the PostgreSQL manual, under "Streaming Replication Protocol".
 """
 
-from __future__ import annotations
-
 import asyncio
 import struct
 import uuid

@@ -6,8 +6,6 @@ creates anything, and every few seconds while it runs.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The settings and the progress of a mirror, which outlast its connections."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable
 from contextlib import AsyncExitStack

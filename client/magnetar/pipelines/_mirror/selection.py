@@ -4,8 +4,6 @@ A table that is named by itself must be suitable, or the mirror stops. A table t
 while it is unsuitable, so that creating a table never stops the mirror of the others.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Sequence
 from typing import NamedTuple

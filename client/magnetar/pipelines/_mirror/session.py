@@ -10,8 +10,6 @@
 5. Regularly wait until all messages are confirmed, store the position in the state, and only then advance the slot.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

@@ -3,8 +3,6 @@
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import json
 from bisect import bisect_right
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Turns the snapshot and the changes of one table into messages, each of which is published once."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager

@@ -6,8 +6,6 @@ topic therefore holds the table's changes up to some point, and a restarted mirr
 property of the topic's last message.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from collections.abc import AsyncIterator, Iterator

@@ -7,8 +7,6 @@ dropped.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping
 from decimal import Decimal

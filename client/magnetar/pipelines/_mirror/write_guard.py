@@ -11,8 +11,6 @@ IDENTITY FULL would log every former row.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from magnetar.pipelines._mirror.catalog import IDENTITY
 
 UNGUARDED = (

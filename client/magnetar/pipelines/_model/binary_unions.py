@@ -6,8 +6,6 @@ with the name of its type, as in `{"bytes": "ff"}`.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pyarrow as pa

@@ -5,8 +5,6 @@ Such windows differ in length. A day has 23 or 25 hours when the clocks change.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import date, datetime, timedelta
 from functools import lru_cache

@@ -7,8 +7,6 @@ does not fit becomes a dead letter, and only a missing field is NULL.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections import Counter

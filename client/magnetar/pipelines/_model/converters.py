@@ -5,8 +5,6 @@ The same converters build the columns that queries read and the columns that sin
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Callable, Collection, Mapping, Sequence

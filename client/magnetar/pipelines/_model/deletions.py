@@ -7,8 +7,6 @@ this rule, the deletion of order 7 would remove customer 7 from the target.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ Each call gets freshly decoded values, so a function sees the same data before a
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection, Iterator, Mapping, MutableMapping, Sequence
 from datetime import date, time

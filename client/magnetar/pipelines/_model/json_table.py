@@ -6,8 +6,6 @@ value and decides which rows are dead letters and why. Both paths give the same 
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Mapping, Sequence
 from functools import lru_cache

@@ -6,8 +6,6 @@ hexadecimal text. JSON has no NaN or infinity, so they are the strings "NaN", "I
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import re

@@ -9,8 +9,6 @@ restrictions do not apply to parts of a query that read only tables (topics decl
 Pure: DuckDB only parses the query and does not run it.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Collection, Iterator, Mapping

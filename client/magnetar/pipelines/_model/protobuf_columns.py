@@ -1,7 +1,5 @@
 """Derives the columns of Protobuf messages from their schema."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any
 

@@ -5,8 +5,6 @@ A column keeps its type for as long as its values fit exactly, so a table keeps 
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection
 from datetime import datetime

@@ -3,8 +3,6 @@
 A field whose type the schema leaves open becomes a column of type JSON.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping

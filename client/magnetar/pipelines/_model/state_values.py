@@ -7,8 +7,6 @@ names the time zone of a datetime, or counts the months within a timedelta. Earl
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Callable, Mapping

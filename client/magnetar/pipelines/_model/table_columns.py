@@ -6,8 +6,6 @@ a value is accepted does not depend on the values before it.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import pyarrow as pa
 
 from magnetar.pipelines._model.value_types import (

@@ -6,8 +6,6 @@ first, and as a whole row only if there is no such column.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator
 from copy import deepcopy
 from typing import Any

@@ -1,7 +1,5 @@
 """Creates compacted topics for results that change, and finds the input topics that are compacted."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 

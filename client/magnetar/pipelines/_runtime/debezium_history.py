@@ -12,8 +12,6 @@ slot, because Debezium then skips ahead to its former position. The chain of hea
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from typing import NamedTuple

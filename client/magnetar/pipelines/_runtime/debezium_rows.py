@@ -5,8 +5,6 @@ has all columns of its table, and the manual's connector publishes a truncation 
 `debezium_history.py` reads the positions and notices with which that connector reports everything else.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Iterable, Sequence

@@ -7,8 +7,6 @@ The pipeline therefore polls the shards' owners for their end offsets, through a
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Mapping
 from typing import NamedTuple, TypeAlias
 

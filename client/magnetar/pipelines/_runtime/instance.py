@@ -10,8 +10,6 @@ A query sees every table row that was confirmed before its stream row was publis
 instance fetches the end offsets of the tables and reads the tables up to them. Only then does it run the queries.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import secrets

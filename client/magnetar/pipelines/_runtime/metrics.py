@@ -1,7 +1,5 @@
 """Metrics of a running pipeline, in Prometheus's format."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 

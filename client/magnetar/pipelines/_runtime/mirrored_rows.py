@@ -1,7 +1,5 @@
 """Watches the rows of mirrored tables for what their sinks must know: a changed key, and JSON documents."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from contextlib import suppress

@@ -5,8 +5,6 @@ be a typing error or a misspelled alias, so the pipeline waits until another pro
 no result, because the pipeline needs the topic's first row anyway to infer its columns.
 """
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 

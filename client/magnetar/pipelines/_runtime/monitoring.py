@@ -5,8 +5,6 @@ A standby reports that it is ready, because a supervisor such as Kubernetes woul
 and which makes a pipeline load its state again from the beginning.
 """
 
-from __future__ import annotations
-
 import socket
 import sys
 import threading

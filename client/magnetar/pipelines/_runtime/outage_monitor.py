@@ -3,8 +3,6 @@
 Stopping during an outage loses nothing: the next run rereads every row whose results were not committed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Coroutine, Iterator

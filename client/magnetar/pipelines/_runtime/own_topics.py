@@ -4,8 +4,6 @@ After a reset, the steps publish their results again. A later step that reads su
 result twice if it also started at the position of the reset. That step therefore starts after the former results.
 """
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 

@@ -4,8 +4,6 @@ A result stays in the state until its target has stored it. This module then mar
 pipeline's next commit makes that change durable.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Handles topics, tables and steps that were removed from a pipeline's definition but remain in its state."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections import deque

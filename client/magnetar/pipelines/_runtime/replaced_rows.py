@@ -8,8 +8,6 @@
 Functions still get every row. Nothing is stored: after a crash, the same steps are repeated.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncGenerator, Sequence

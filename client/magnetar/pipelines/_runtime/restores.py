@@ -6,8 +6,6 @@
   times reveal that. The pipeline stops, because its state includes rows that no longer exist.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Mapping
 

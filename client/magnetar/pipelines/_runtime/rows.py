@@ -1,7 +1,5 @@
 """Converts messages to input rows."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Sequence
 from contextlib import suppress

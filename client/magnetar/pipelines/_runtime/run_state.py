@@ -1,7 +1,5 @@
 """What a pipeline run shares with each of its instances: its options and its statistics."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping

@@ -1,7 +1,5 @@
 """Runs a pipeline with one active instance while others stand by. See `instance.py` for the active instance."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import logging

@@ -1,7 +1,5 @@
 """Fetches the schema and the first rows of a topic, from which its columns are inferred."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import cache

@@ -10,8 +10,6 @@
 5. The first result with a value for an existing NOT NULL column starts a new write. Earlier writes omit that column.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

@@ -1,7 +1,5 @@
 """The input topics of a pipeline instance: receives their messages and tracks their end offsets."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Mapping, Sequence

@@ -3,8 +3,6 @@
 A mirror marks the schema of a topic that it has left. A connector of Debezium that has failed sends no heartbeats.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -1,7 +1,5 @@
 """Applies the steps of a pipeline to messages, tracks the position in each shard, and updates the state."""
 
-from __future__ import annotations
-
 import json
 import time
 from bisect import bisect_left, bisect_right

@@ -1,7 +1,5 @@
 """Follows the schemas of the input topics while a pipeline runs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from magnetar.client import Client, InvalidArgument, Message

@@ -4,8 +4,6 @@ DuckDB's plan does not show whether the user or the division has asked for a cas
 replaced by an addition, which is a decimal if an operand is one and the other is no DOUBLE. The query is never run.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Sequence

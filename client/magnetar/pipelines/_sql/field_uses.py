@@ -1,7 +1,5 @@
 """Finds queries that would lose the undeclared fields of a struct, or treat a value as its text."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import duckdb

@@ -12,8 +12,6 @@
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection, Mapping
 from typing import Literal, TypeAlias

@@ -4,8 +4,6 @@ A group of rows is divided at each such row. The columns that a row is read with
 before it, and not on how the rows were grouped.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence

@@ -12,8 +12,6 @@ longer integers or more decimal places.
    rows are missing from the results.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TypeAlias

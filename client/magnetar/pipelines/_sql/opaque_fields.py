@@ -7,8 +7,6 @@ values of a field with a declaration or a schema, or on those that a text functi
 value that would go wrong.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections import defaultdict

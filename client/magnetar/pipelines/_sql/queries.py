@@ -1,7 +1,5 @@
 """Runs the queries of a pipeline: row by row, once for each window, or as running queries."""
 
-from __future__ import annotations
-
 import json
 import os
 import tempfile

@@ -4,8 +4,6 @@ A call whose argument types differ between the two plans receives a value that i
 binder thus resolves all aliases, subqueries and implicit casts. The query is never run.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections import Counter

@@ -5,8 +5,6 @@ The converted rows equal the rows that a restart would read from the topic with 
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 
 import pyarrow as pa

@@ -4,8 +4,6 @@ DuckDB processes a group of rows at once, because each statement has an overhead
 identifies the row behind each result, so results stay in input order and an error can name its row.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from heapq import merge

@@ -7,8 +7,6 @@ The rows of open sessions are kept in the state. Other kinds of windows read the
 sessions did that, a single long session would make the topic keep the rows of all other keys.
 """
 
-from __future__ import annotations
-
 import heapq
 import json
 from bisect import bisect_left

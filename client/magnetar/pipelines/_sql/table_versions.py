@@ -4,8 +4,6 @@ A window sees all versions before its end. The history keeps the versions since 
 the last earlier version of each key. An older version cannot match any time that can still be queried.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TypeAlias
 

@@ -4,8 +4,6 @@ The rows are stored in the pipeline's state, because retention may delete them f
 the queries.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from itertools import islice

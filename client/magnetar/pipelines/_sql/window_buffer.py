@@ -1,7 +1,5 @@
 """Buffers in DuckDB the rows of a stream that open windows may contain."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

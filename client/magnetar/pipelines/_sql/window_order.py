@@ -7,8 +7,6 @@ not depend on the order of rows.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator, Mapping

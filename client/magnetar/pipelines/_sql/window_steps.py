@@ -5,8 +5,6 @@ records the first row that an open window contains and the watermark at that row
 up to the committed position are then used only to refill windows.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import islice

@@ -14,8 +14,6 @@ Example:
     commit(marks.closed_us, marks.needed("clicks"))  # Commit together with the results.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from itertools import compress, groupby
 from typing import NamedTuple

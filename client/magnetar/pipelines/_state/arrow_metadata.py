@@ -6,8 +6,6 @@ FlatBuffers table whose `header` field is the schema. See `Message.fbs` and `Sch
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import struct
 
 _MARKER = b"\xff\xff\xff\xff"

@@ -6,8 +6,6 @@
 3. Read the topic up to that message. Everything before it makes up the state.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import Callable, Iterable

@@ -3,8 +3,6 @@
 A state can take gigabytes, so commands read only the summary that each commit carries.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from typing import NamedTuple

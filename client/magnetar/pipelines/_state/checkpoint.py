@@ -9,8 +9,6 @@ Only the functions that handle rows import pyarrow, because the console reads su
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple, TypeAlias

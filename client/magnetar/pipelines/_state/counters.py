@@ -3,8 +3,6 @@
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from magnetar.pipelines._state.store import COUNTS, PipelineState
 
 DEAD_LETTERS, LATE_ROWS, MISSING_ROWS = "dead_letters", "late_rows", "missing_rows"

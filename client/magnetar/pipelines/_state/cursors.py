@@ -1,7 +1,5 @@
 """Reads the positions of a pipeline's subscriptions."""
 
-from __future__ import annotations
-
 from magnetar.client import (
     LATEST,
     Client,

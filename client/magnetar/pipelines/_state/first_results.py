@@ -7,8 +7,6 @@ A column without such a record is written for all results.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

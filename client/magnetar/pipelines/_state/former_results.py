@@ -12,8 +12,6 @@ the caller may commit between any two rows. After a crash, each of them can be r
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterable, Iterator, Sequence

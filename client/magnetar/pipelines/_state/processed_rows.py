@@ -1,7 +1,5 @@
 """Finds out whether a topic still has the rows that a pipeline has processed."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from enum import Enum

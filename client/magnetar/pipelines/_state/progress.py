@@ -6,8 +6,6 @@ delivers them after all, `next` returns to the first of them, and the processed 
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import json
 from bisect import bisect_right
 from collections.abc import Iterable, Mapping, Sequence

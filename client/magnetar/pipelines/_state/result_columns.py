@@ -9,8 +9,6 @@ step's input row, and the step's `errors` setting decides what happens to that r
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence

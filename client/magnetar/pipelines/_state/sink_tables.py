@@ -9,8 +9,6 @@
 Any other loss is only reported. Appended rows are often removed on purpose, and so are all rows of a table with a key.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Callable, Collection, Sequence

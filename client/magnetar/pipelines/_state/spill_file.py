@@ -3,8 +3,6 @@
 The file need not be durable, because each run rebuilds it from the changelog. It is deleted when its connection closes.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterable, Iterator, MutableMapping
 from typing import Any

@@ -29,8 +29,6 @@ The state is divided into *spaces*, each of which maps keys to values:
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import heapq
 import json
 from collections import Counter, OrderedDict, deque

@@ -7,8 +7,6 @@ space until all partitions have been read past it. Any row replaces a row withou
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import json
 
 from magnetar.pipelines._state.checkpoint import StateRow

@@ -3,8 +3,6 @@
 The console uses this module too, so listing and describing must work without pyarrow and DuckDB.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import secrets

@@ -1,7 +1,5 @@
 """Describes a topic for Spark and Flink: its name on the Kafka port, its schemas and its columns."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 

@@ -7,8 +7,6 @@ column is computed.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from typing import Any

@@ -8,8 +8,6 @@ value that does not fit fails the job. Only the raw payload shows the fields tha
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Derives the security settings of Java Kafka clients from the files of a context."""
 
-from __future__ import annotations
-
 from magnetar.client._tooling.connections import PathLike, client_context
 
 LOGIN = "org.apache.kafka.common.security.scram.ScramLoginModule"

@@ -1,7 +1,5 @@
 """Previews what a start would do with the steps of a pipeline, and their columns. Nothing is stored."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Checks that a reset to the beginning can compute the state that it discards."""
 
-from __future__ import annotations
-
 import json
 
 from magnetar.client import Client, OrderRefused

@@ -12,8 +12,6 @@ The sink converts each value to the type of its column in the table. If that wou
 RowsRejected, and the sink writer stops the run or turns the result into a dead letter.
 """
 
-from __future__ import annotations
-
 import inspect
 from annotationlib import Format
 from collections.abc import Mapping, Sequence
@@ -109,7 +107,9 @@ class Sink(Protocol):
             SinkRejected: The target cannot be read, and retrying will not help.
         """
 
-    def write(self, writer: str, after: int, last: int, rows: pa.Table, deleted: Sequence[bool] | None = None) -> None:
+    def write(
+        self, writer: str, after: int, last: int, rows: "pa.Table", deleted: Sequence[bool] | None = None
+    ) -> None:
         """Atomically applies rows and deletions, and advances the writer's result number from `after` to `last`.
 
         Creates the table and adds columns as the rows require.

@@ -5,8 +5,6 @@ Existing columns keep their names and types. A table only gains columns, and a s
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 

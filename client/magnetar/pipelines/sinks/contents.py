@@ -7,8 +7,6 @@ variable.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextvars import ContextVar
 from enum import Enum, auto

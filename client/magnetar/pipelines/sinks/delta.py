@@ -4,8 +4,6 @@ A commit either gets the next version of the table or fails. It is never retried
 store duplicates if another instance had written the same rows in the meantime.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import tempfile

@@ -4,8 +4,6 @@ DuckDB allows only one process to open a file. The sink therefore keeps the file
 programs can read it between writes. Within this process, a lock serializes access.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import secrets

@@ -1,7 +1,5 @@
 """Applies the rows and deletions of one write to a DuckDB table, within the caller's transaction."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 

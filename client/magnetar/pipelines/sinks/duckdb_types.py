@@ -1,7 +1,5 @@
 """Maps between the types of DuckDB's columns and Arrow's types."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import TYPE_CHECKING, Any
 

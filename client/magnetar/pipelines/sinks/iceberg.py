@@ -4,8 +4,6 @@ A commit succeeds only if the snapshot that was read is still current. It is nev
 library would store duplicates if another instance had written the same rows in the meantime.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import cache, partial

@@ -12,8 +12,6 @@ column, and it cannot revisit the rows that it has replaced. It therefore works 
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 
 from magnetar.client.errors import InvalidArgument

@@ -6,8 +6,6 @@ changed only if it has the property that a sink sets when it creates a table.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any

@@ -1,7 +1,5 @@
 """Makes the files of a data lake on a local disk durable. The libraries of Delta and Iceberg do not sync them."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 from contextlib import suppress

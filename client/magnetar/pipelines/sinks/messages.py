@@ -3,8 +3,6 @@
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import re
 
 from magnetar.pipelines.sinks import Conflict, SinkRejected

@@ -5,8 +5,6 @@ Like a new column, a new field gets the type of its first value.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress

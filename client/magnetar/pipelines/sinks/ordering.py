@@ -8,8 +8,6 @@ one that the constraints accept.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Mapping, Sequence
 from enum import Enum, auto
 from typing import NamedTuple

@@ -5,8 +5,6 @@ written under a temporary name and then hard-linked to its final name, which fai
 No lock is needed, even on NFS.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import re

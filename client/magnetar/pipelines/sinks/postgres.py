@@ -5,8 +5,6 @@ targets with different names may refer to the same table. Such targets number th
 its own stored number.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Iterator, Sequence

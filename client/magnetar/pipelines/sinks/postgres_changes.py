@@ -1,7 +1,5 @@
 """Applies the rows and deletions of one write to a PostgreSQL table, within the caller's transaction."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Hashable, Sequence

@@ -6,8 +6,6 @@ and printed again. The value counts as changed if one of its numbers has been re
 number is not printed at all, as in a binary form, the type must store another value when its last digit changes.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterator, Sequence

@@ -6,8 +6,6 @@ converters of this module reject such values instead.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from functools import partial

@@ -5,8 +5,6 @@ only in a table that a sink created. Tables that earlier versions wrote to have 
 a sink.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 

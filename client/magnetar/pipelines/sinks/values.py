@@ -8,8 +8,6 @@ taken as UTC.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import re

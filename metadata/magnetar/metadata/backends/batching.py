@@ -11,8 +11,6 @@ Callers notice only the delay:
 Nothing is cached.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 

@@ -5,8 +5,6 @@ that log. A small file next to the database therefore holds space in reserve whi
 file is deleted when a write runs out of space, and recreated when the disk has space again.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from contextlib import suppress

@@ -11,8 +11,6 @@ Concurrent reads and transactions are sent in batches (`batching.py`), and a lim
 requests on which a session depends wait for neither: those that grant, renew or use a lease.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

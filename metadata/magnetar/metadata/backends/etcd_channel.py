@@ -11,8 +11,6 @@ tries the next endpoint, but lets the lookup continue, and uses the first endpoi
 A request that got no response may have been applied, so only requests that are safe to apply twice are retried.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable

@@ -4,8 +4,6 @@ Every response is validated. `BadResponse` is raised if a response cannot be par
 or comes from a different store than earlier responses. No conclusions about the store are drawn from such a response.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from os.path import commonprefix
 from typing import Protocol

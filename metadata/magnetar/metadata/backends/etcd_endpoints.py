@@ -1,7 +1,5 @@
 """Parses the addresses of etcd, and chooses which endpoint to try next."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from ipaddress import ip_address

@@ -1,7 +1,5 @@
 """etcd leases: tracks how long a lease is guaranteed to be alive, and renews it over a stream."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing, suppress
 

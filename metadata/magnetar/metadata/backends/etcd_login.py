@@ -5,8 +5,6 @@ not applied. This one rule covers the first request, an expired token, a restart
 and an etcd whose authentication is enabled while the client runs.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

@@ -4,8 +4,6 @@ Such a member accepts no changes and no ordinary reads, but it still serves *ser
 It may lack changes that the other members confirmed, so only a backup uses it, as a last resort.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator

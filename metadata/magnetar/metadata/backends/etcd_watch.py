@@ -1,7 +1,5 @@
 """etcd watches: interprets watch responses and reopens the stream after each interruption."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 

@@ -6,8 +6,6 @@ position of an up-to-date watch also advances on changes outside its prefix, so 
 because its own keys never change.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator

@@ -7,8 +7,6 @@ more than LATE_S late, this process was suspended. Holders could not renew their
 is reset to its full TTL.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable

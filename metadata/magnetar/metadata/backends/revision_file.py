@@ -10,8 +10,6 @@ in place, so most file systems need no more space for it. A clean stop removes b
 The format is `cluster_id u64 | revision u64 | crc32 u32`, big-endian.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

@@ -5,8 +5,6 @@ text. Watches run in the event loop and read only recent changes. No older histo
 it receives a Reset.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Sequence
 from types import TracebackType

@@ -10,8 +10,6 @@ group fails, but the engine remains usable. After any other disk error the state
 failed sync cannot be retried. The engine then raises MetadataUnavailable until it is reopened.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import fcntl

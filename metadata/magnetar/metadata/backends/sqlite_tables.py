@@ -12,8 +12,6 @@ At revision R, a key has the version with `revision <= R < until`. Compaction at
 before C, so reads and watches from C onward lose nothing. Compaction runs in small steps between other requests.
 """
 
-from __future__ import annotations
-
 import secrets
 import sqlite3
 from collections.abc import Generator, Iterable, Iterator, Sequence

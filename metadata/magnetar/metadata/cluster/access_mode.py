@@ -1,7 +1,5 @@
 """Reads and watches the cluster's access mode, for servers that need no other part of access control."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import structlog

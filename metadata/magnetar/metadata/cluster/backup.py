@@ -31,8 +31,6 @@ ask for a restore with a higher *generation*, which is the ledger counter divide
 Pure: this module does no I/O.
 """  # noqa: E501 - a row of a table is one line
 
-from __future__ import annotations
-
 import base64
 import json
 from collections.abc import Iterable, Iterator

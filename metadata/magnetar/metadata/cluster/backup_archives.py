@@ -14,8 +14,6 @@ Nothing is written to the store, and tiering stays paused until an operator runs
 restore can therefore be rehearsed while the original cluster is running.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace

@@ -14,8 +14,6 @@ A restore that was interrupted before step 5 can start over, because nothing has
 steps 2 to 5 in a temporary store, so it finds the same errors and warnings as a real restore.
 """
 
-from __future__ import annotations
-
 import gzip
 import os
 import uuid

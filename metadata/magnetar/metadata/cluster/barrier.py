@@ -8,8 +8,6 @@ newest copy thus finds everything that was confirmed.
 `magnetar.ledger.barrier` implements the interface.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from enum import Enum
 

@@ -1,7 +1,5 @@
 """Reads the records of all shards, ledgers and copy tasks, for repair, rebalancing and the admin API."""
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import AsyncIterator, Iterable
 from itertools import islice

@@ -4,8 +4,6 @@ Leadership is only a hint, because two candidates may briefly both believe that 
 leader may do must be done in a transaction that includes the `still_leader()` compare.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable

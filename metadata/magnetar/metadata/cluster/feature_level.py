@@ -1,7 +1,5 @@
 """Reads, follows and raises a cluster's feature level in the metadata store. See `model/levels.py` for the rules."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Allocates ids that are unique in the cluster. They are reserved from the metadata store in blocks."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable

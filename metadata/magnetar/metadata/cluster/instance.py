@@ -3,8 +3,6 @@
 The instance id distinguishes clusters that have the same name.
 """
 
-from __future__ import annotations
-
 import uuid
 
 from magnetar.metadata.cluster.feature_level import check_level

@@ -7,8 +7,6 @@ a record and no session has crashed, hangs or is cut off. That holds even if no 
 The records serve only to inform operators. A backup omits them, and they expire after REMEMBERED_S.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from magnetar.metadata import listing

@@ -5,8 +5,6 @@ goes through the store's replicated log and is never stale, even if the write ha
 such a write to the compares: it deletes the key of ledger 0, which never exists.
 """
 
-from __future__ import annotations
-
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.store import Compare, Delete, KeyValue, MetadataStore, MetadataUnavailable, TxnResult, unchanged
 

@@ -5,8 +5,6 @@ polled, because a watch of a store that was replaced stays silent. The server's 
 store, so the poll then uses a new one.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

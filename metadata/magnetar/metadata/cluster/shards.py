@@ -23,8 +23,6 @@ question, because the transaction may be applied after that read. ShardMetadata 
 caller must load and claim the shard again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Converts grants, ACLs, tokens and the access mode to and from stored bytes and protobuf messages."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 
 from magnetar.metadata.model.access_records import (

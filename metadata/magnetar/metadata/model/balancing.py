@@ -1,7 +1,5 @@
 """The records of automatic storage balancing, and their stored form."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import asdict, dataclass
 from enum import Enum

@@ -4,8 +4,6 @@ Records are stored as the protobuf messages in `metadata.proto`. Decoding is str
 valid record raises DamagedRecord. Unknown fields from a newer version are accepted and dropped.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, fields

@@ -1,7 +1,5 @@
 """The pause and the limits of a subscription, which are part of its record."""
 
-from __future__ import annotations
-
 from dataclasses import asdict, dataclass, replace
 
 from magnetar.v1 import metadata_pb2

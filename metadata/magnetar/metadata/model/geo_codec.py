@@ -1,7 +1,5 @@
 """Converts the records of geo-replication to and from their stored form."""
 
-from __future__ import annotations
-
 from typing import cast
 
 from magnetar.metadata.model.codec import enum_of, parse_record

@@ -6,8 +6,6 @@ that its bookies are in, and no copy goes to a rack with more members for the sa
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator
 
 from magnetar.metadata.model.records import VACANT, BookieRegistration, LedgerRecord, write_sets

@@ -73,8 +73,6 @@ schemas/settings/<subject>          SubjectSettings             any broker      
 topic-schemas/<subject>/<version>   SubjectVersion              any broker, with its schema, CAS    hard-deleted
 """
 
-from __future__ import annotations
-
 from enum import Enum
 
 from magnetar.metadata.model.records import VACANT, Owner

@@ -7,8 +7,6 @@ losses and restores that the backup does not know. Batches are stored without an
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ Limits are stored apart from the other policies, because a namespace's administr
 must not be able to raise the namespace's limits.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple, TypeAlias
 

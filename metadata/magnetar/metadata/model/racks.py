@@ -10,8 +10,6 @@ were checked have changed in the meantime.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import replace

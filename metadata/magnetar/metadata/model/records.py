@@ -10,8 +10,6 @@ ensemble is a *replica slot*. A *cursor* is the acknowledgement state of one sub
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 from enum import Enum
 

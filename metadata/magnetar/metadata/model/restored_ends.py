@@ -9,8 +9,6 @@ record, which all brokers watch, and an offset is stored with the epoch of its s
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from magnetar.metadata.model.records import EPOCHS_SKIPPED, LostTail, RestoredEnd, ShardRecord
 
 RESTORED_ENDS_MAX = 16

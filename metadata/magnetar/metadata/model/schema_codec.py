@@ -1,7 +1,5 @@
 """Converts schemas to and from stored bytes and protobuf messages."""
 
-from __future__ import annotations
-
 from magnetar.metadata.model.codec import DamagedRecord, parse_record
 from magnetar.metadata.model.schema_records import (
     Compatibility,

@@ -1,7 +1,5 @@
 """The records that say how long bookies keep deleted data for undo, and which data they must erase."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from enum import Enum, auto

@@ -1,7 +1,5 @@
 """Validates requests before they are evaluated, applying the same rules as etcd in the same order."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable
 

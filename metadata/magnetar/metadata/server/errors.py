@@ -1,7 +1,5 @@
 """The server's errors. They use etcd's status codes and texts, because clients compare both."""
 
-from __future__ import annotations
-
 from enum import Enum
 
 from grpc import StatusCode

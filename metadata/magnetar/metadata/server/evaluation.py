@@ -4,8 +4,6 @@ The requests have already been validated by `checks`. A request that is rejected
 fills in the ids in the response header.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any, TypeAlias
 

@@ -1,7 +1,5 @@
 """The metrics of the metadata server. Their labels are bounded: methods and status codes."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

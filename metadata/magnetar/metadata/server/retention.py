@@ -3,8 +3,6 @@
 The server calls `Retention.compact_at` every few seconds. Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import NamedTuple
 

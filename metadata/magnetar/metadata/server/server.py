@@ -6,8 +6,6 @@ is compacted automatically (see `retention`). The rest of the API returns UNIMPL
 snapshots, hashes and defragmentation.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import shutil

@@ -8,8 +8,6 @@ that confirms its cancellation. Responses queued later wait for the next round; 
 requests would receive no events.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator

@@ -7,8 +7,6 @@ behind, from the tables. A slow reader therefore uses no extra memory, does not 
 until the revisions that it needs are compacted.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass

@@ -32,8 +32,6 @@ every fragment, and raises the ledger's quorums. Until then, the target does not
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 from magnetar.metadata.model.codec import encode_copy, encode_ledger

@@ -8,8 +8,6 @@ shard's records.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 

@@ -8,8 +8,6 @@ whether one of them has been applied.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 

@@ -11,8 +11,6 @@
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from magnetar.metadata.model.codec import encode_drained, encode_subscription

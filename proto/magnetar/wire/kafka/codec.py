@@ -10,8 +10,6 @@ When a version of a message is first used, Python source code for it is generate
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Sequence
 from functools import cache

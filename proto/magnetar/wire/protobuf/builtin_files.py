@@ -3,8 +3,6 @@
 Kafka's serialisers never register these files in the schema registry.
 """
 
-from __future__ import annotations
-
 import importlib
 import re
 

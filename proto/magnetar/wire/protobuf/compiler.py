@@ -4,8 +4,6 @@ protoc searches for imports only in a new temporary folder, and it rejects absol
 imported files as descriptors, so no name that a user chose is ever used as a file path. The functions here block.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import re
 import subprocess

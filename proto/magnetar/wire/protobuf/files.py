@@ -4,8 +4,6 @@ A schema is either a base64-encoded descriptor or the text of a `.proto` file. O
 descriptors to clients, so a client compiles only if its broker is too old to send them.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import re

@@ -9,8 +9,6 @@ Line numbers do not change, so protoc's errors point into the user's text.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Final, NamedTuple

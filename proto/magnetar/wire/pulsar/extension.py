@@ -9,8 +9,6 @@ All numbers are big-endian. Any native producer can add an extension, so its con
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Sequence
 from hashlib import blake2b

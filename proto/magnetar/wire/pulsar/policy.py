@@ -1,7 +1,5 @@
 """The values of the policy `pulsar_schemas`, which brokers and clients share."""
 
-from __future__ import annotations
-
 SCHEMA_RULES = (
     "none",
     "backward",

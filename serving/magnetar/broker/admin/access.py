@@ -4,8 +4,6 @@ Every change is a single compare-and-set. The broker responds once the change is
 other brokers apply it within a second.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import nullcontext
 from dataclasses import replace

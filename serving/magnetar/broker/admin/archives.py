@@ -1,7 +1,5 @@
 """Admin handlers that verify the archive of a topic, and restore a topic from an archive."""
 
-from __future__ import annotations
-
 from magnetar.broker.tier.hidden_topic import RestoreParts
 from magnetar.broker.tier.jobs import ArchiveJobs, Work
 from magnetar.broker.tier.restore_task import TopicRestore

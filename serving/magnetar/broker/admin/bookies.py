@@ -6,8 +6,6 @@ continues even if that broker exits. A cordon is such a record too. The bookie w
 of it from the bookie's registration.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Container, Mapping, Sequence

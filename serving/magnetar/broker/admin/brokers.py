@@ -4,8 +4,6 @@ Draining a broker moves all its shards to other brokers. A drain is a record in 
 broker watches (`placement/transfer/drainer.py`). Any broker can write the record.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Container, Mapping
 

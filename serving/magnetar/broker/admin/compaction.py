@@ -1,7 +1,5 @@
 """Admin handlers that compact a topic on request."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from magnetar.broker.stats.shard_owners import ShardOwners

@@ -1,7 +1,5 @@
 """Admin handler for the cluster's feature level, which determines the newer features that brokers may use."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial

@@ -6,8 +6,6 @@
    since, or if a new offset is no longer stored, from which a consumer might jump to the end.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Admin handler for cluster health, which is derived from all records and the brokers' reports (`health/checks.py`)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress

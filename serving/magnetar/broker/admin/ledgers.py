@@ -1,7 +1,5 @@
 """Administration of ledgers: list, describe and verify."""
 
-from __future__ import annotations
-
 import time
 
 from magnetar.broker.server.limits import page_size

@@ -1,7 +1,5 @@
 """Admin handlers for the limits of namespaces and principals."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 

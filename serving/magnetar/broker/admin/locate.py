@@ -5,8 +5,6 @@
 2. The shard's owner provides the states.
 """
 
-from __future__ import annotations
-
 from magnetar.broker.admin.messages import STATES, find_unacknowledged
 from magnetar.broker.stats.shard_owners import ShardOwners
 from magnetar.catalog.errors import topic_name

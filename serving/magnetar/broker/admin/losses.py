@@ -1,7 +1,5 @@
 """Admin handler that recovers ledgers that are blocked on permanently lost entries (`ledger/loss_task.py`)."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from magnetar.broker.stats.shard_owners import ShardOwners

@@ -3,8 +3,6 @@
 A request is divided among the topic's shards, and each part is handled by the owner of its shard.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Iterator
 from copy import copy

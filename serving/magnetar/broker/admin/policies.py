@@ -1,7 +1,5 @@
 """Admin handler for the policy of a topic, a namespace or the cluster."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from dataclasses import asdict, replace

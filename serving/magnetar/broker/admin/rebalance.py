@@ -5,8 +5,6 @@ auditor moves ledgers between bookies, and the elected balancer moves shards bet
 for the moves.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import asdict, replace

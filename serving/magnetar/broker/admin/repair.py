@@ -1,7 +1,5 @@
 """Admin handlers for the copies that bookies make by themselves: the settings and state of repair and balancing."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Collection, Mapping

@@ -4,8 +4,6 @@ Each request has a random idempotency key, called its mark. The request is retri
 is executed only once, because the topic's record contains the marks of the latest reshards.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from copy import deepcopy

@@ -1,7 +1,5 @@
 """Implements SchemaService for native clients."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from magnetar.broker.server.limits import page_size

@@ -4,8 +4,6 @@ Any broker can respond for the whole cluster. It asks a shard's owner for anythi
 store do not contain (`stats/shard_owners.py`).
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """Admin handlers for tiered storage: choosing, pausing and resuming the store, its status, and uploads on request."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import re

@@ -1,7 +1,5 @@
 """Administration of topics: create, list, describe and delete them, and add partitions."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from functools import partial

@@ -3,8 +3,6 @@
 Every broker reports from memory what it already measures. No shard is opened, and no record is read.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable
 from heapq import nlargest
 

@@ -11,8 +11,6 @@ split into the requested number of shards while consumers and producers stay con
    `topics create` requests succeeds.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Awaitable, Callable
 

@@ -16,8 +16,6 @@ A receiver handles one request at a time, which bounds its memory. It does not w
 brokers that send to each other cannot deadlock.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ In most topics, all producers use the same partitioner. A shard therefore record
 (`partitioners.py`), and a search for keys that it sends elsewhere does not read that part again.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Sequence
 from dataclasses import replace

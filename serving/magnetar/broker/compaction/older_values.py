@@ -10,8 +10,6 @@ places, and a log asks this module before it removes what supersedes such a valu
    not sent, the topic is therefore marked as diverged, so that it is not merged with the outdated copy.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from functools import partial

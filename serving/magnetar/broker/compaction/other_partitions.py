@@ -13,8 +13,6 @@ compacted are therefore compared only within a budget, and not at all if their p
 In most topics, all keys follow one partitioner. Retention checks that first, which takes a fraction of the time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import AsyncIterator, Callable, Sequence

@@ -4,8 +4,6 @@ Two partitions whose keys all follow the same partitioner share no key, so they 
 partitioners is a bit mask.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from zlib import crc32
 

@@ -1,7 +1,5 @@
 """Connects the compaction of a broker's logs to the catalog, the metrics and the other brokers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from prometheus_client import CollectorRegistry

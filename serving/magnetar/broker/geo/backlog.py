@@ -3,8 +3,6 @@
 A shard whose state is not known is counted as unknown, and never as a shard without a backlog.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """Checks that a call of GeoService comes from the namespace's peer, and learns of newer terms from such calls."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Protocol, TypeVar
 

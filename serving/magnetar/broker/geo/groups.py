@@ -5,8 +5,6 @@ one hidden subscription in each topic that the group consumes, and moves its cur
 (`kafka/groups/mirror.py`). This module has the calls that reach the owners of those cursors and of the groups.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 from magnetar.broker.stats.shard_owners import ShardOwners

@@ -1,7 +1,5 @@
 """Finds a scheduled message by the id that another cluster has issued for it (see `shard/geo/identity.py`)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from magnetar.catalog.companion_topics import SCHEDULE_SUBSCRIPTION

@@ -1,7 +1,5 @@
 """Assembles a broker's components for geo-replication."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Carries out an action of replicated subscriptions on the owners of a topic's shards, within one cluster."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from copy import copy

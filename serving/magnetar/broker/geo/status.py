@@ -4,8 +4,6 @@ Every broker reports its open shards. The other shards are described from their 
 stay closed. The peer describes the other direction in the same way, and its response also shows that the link works.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence

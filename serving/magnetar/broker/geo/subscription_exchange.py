@@ -4,8 +4,6 @@ Any broker may do this at any time, because each change is a compare-and-set. Al
 MetadataError.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Container, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import TypeVar, cast

@@ -4,8 +4,6 @@
 `shard/geo/ack_report.py` how acknowledgements reach it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress

@@ -10,8 +10,6 @@ stores the next term alone. Messages are accepted from any term, so a former pri
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import NamedTuple
 

@@ -5,8 +5,6 @@ them with the peer. The topic's link sends nothing in the meantime. The peer cou
 messages before it has a subscription that needs them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
 from contextlib import suppress

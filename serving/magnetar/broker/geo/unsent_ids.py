@@ -3,8 +3,6 @@
 If `cancel` reported that no such message is waiting, the message would be published after its arrival.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from magnetar.broker.geo.service import GeoReplication

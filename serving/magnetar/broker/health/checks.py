@@ -8,8 +8,6 @@ session, but lacks every ledger that it still has to copy. Until the bookie know
 from before the restart count as missing on that bookie.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping

@@ -5,8 +5,6 @@ A client that is sent to a shared address reaches only one of the brokers, so th
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator
 

@@ -16,8 +16,6 @@ normally, so clocks that were read at different moments are compared by their or
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from statistics import median_high
 from typing import NamedTuple

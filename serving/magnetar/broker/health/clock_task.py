@@ -1,7 +1,5 @@
 """Checks a broker's clock regularly (`clock.py`), and reports the result in `cluster health`, metrics and the log."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

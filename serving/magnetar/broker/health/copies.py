@@ -5,8 +5,6 @@ They are notices and not problems. A problem would block the rolling upgrade tha
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 

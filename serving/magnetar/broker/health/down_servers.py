@@ -1,7 +1,5 @@
 """Finds the servers that are down, and describes those whose work the other servers have taken over."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Container, Sequence
 from datetime import UTC, datetime
 

@@ -4,8 +4,6 @@ If such a subscription preserves key order, it receives no new messages for the 
 cannot be deleted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from magnetar.broker.health.checks import Findings, HeldShard

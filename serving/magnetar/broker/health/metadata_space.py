@@ -6,8 +6,6 @@ seconds and the bytes in use on each line.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import NamedTuple

@@ -3,8 +3,6 @@
 The store of `magnetar standalone` is not measured. It has no quota, and its bookie reports the disk that they share.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The capacity, the traffic and the running moves of a cluster, which `cluster health` shows beside its findings."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection
 
 from magnetar.broker.stats.reports import BrokerReports

@@ -1,7 +1,5 @@
 """Reports the connections and ports that are still unencrypted in a cluster that uses TLS, with remedies."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 from itertools import groupby
 from typing import Protocol, runtime_checkable

@@ -3,8 +3,6 @@
 Each broker reports on its own shards, as of its last check.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping

@@ -4,8 +4,6 @@ Brokers connect only to the addresses in their own settings and in the servers' 
 a request.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import Iterator

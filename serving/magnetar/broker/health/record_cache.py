@@ -5,8 +5,6 @@ It contains records and no conclusions: each request compares them with the serv
 A watch may lag unnoticed, so `may_hide_loss` also checks the result against the store.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection, Iterable, Sequence
 

@@ -1,7 +1,5 @@
 """Names slow disks and links. A write needs only its ack quorum, so clients do not reveal a single slow bookie."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from magnetar.broker.health.checks import Finding

@@ -4,8 +4,6 @@ This would be a bug in the broker. Such subscriptions are woken, counted in `mag
 logged.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 

@@ -4,8 +4,6 @@ Neither problem is visible in the metadata store. A bookie may have a session wh
 from reaching it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 from typing import Protocol, runtime_checkable

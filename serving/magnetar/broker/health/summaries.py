@@ -6,8 +6,6 @@ memory, and checks each template once.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace

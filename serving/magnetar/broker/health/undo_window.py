@@ -1,7 +1,5 @@
 """Describes how far back topics can be restored, and the restores that have not finished."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 
 from magnetar.metadata.model.records import BookieRegistration, TopicRecord

@@ -4,8 +4,6 @@ A broker that is starting or stopping rejects calls, and admin calls require a s
 translated into RPC errors, which are counted in the metrics.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Limits that the parts of the admin service share."""
 
-from __future__ import annotations
-
 from magnetar.node.rpc import invalid_argument
 
 PAGE_MAX = 1_000

@@ -1,7 +1,5 @@
 """The ports of a broker, and the addresses that callers of each kind can use."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Lets a wire protocol call the native admin service, with the same permissions, checks and audit log."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import TypeVar
 

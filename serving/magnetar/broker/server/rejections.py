@@ -1,7 +1,5 @@
 """Translates the errors of a broker's components into the errors that their callers receive."""
 
-from __future__ import annotations
-
 from magnetar.catalog.errors import rpc_error_of
 from magnetar.catalog.geo_roles import NotPrimary
 from magnetar.node.rpc import RpcError, invalid_argument, unavailable

@@ -14,8 +14,6 @@ Frames are not parsed. The next frame of each direction is read when gRPC has ac
 holds two frames and gRPC's windows, and a slow reader slows its writer down.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import Callable, Iterator

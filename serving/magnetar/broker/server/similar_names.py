@@ -7,8 +7,6 @@ start like the wrong name, the first names in its namespace, and the first names
 create thousands.
 """
 
-from __future__ import annotations
-
 import difflib
 import heapq
 import string

@@ -1,7 +1,5 @@
 """Decides whether a call is meant for this broker. See `CallTarget` in `common.proto`."""
 
-from __future__ import annotations
-
 from magnetar.broker.server.relay import Relay
 from magnetar.node.authorization import PortKind
 from magnetar.node.rpc import RpcError

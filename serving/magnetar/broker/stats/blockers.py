@@ -2,8 +2,6 @@
 brokers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from magnetar.managed_log.errors import ReadFailed

@@ -7,8 +7,6 @@ after a gap in that watch. A subscription without a pause or limits takes no mem
 The result is only a hint, and no delivery depends on it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Container
 from heapq import nsmallest

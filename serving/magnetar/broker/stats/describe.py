@@ -1,7 +1,5 @@
 """Descriptions of shards, subscriptions and ledgers, from their records and from the shards that this broker serves."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import suppress

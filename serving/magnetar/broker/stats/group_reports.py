@@ -3,8 +3,6 @@
 A group's coordinator knows its members and offsets, and the owner of each shard knows the backlog at an offset.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 

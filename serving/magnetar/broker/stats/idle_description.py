@@ -4,8 +4,6 @@ A cleanly closed shard has its cursors in its record if the cursors are small. L
 not read. The backlog of the shard's subscriptions is then reported as unknown ("not counted") and not as zero.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from magnetar.broker.stats.blockers import encode_blocker

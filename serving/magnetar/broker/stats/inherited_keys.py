@@ -1,7 +1,5 @@
 """The call with which a new shard fetches the idempotency keys of a parent, whichever broker owns that parent."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from magnetar.broker.stats.shard_owners import ShardOwners

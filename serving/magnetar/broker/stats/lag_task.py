@@ -1,7 +1,5 @@
 """Measures consumer lag every few seconds, for the metrics and for `magnetar cluster health` (`lag.py`)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from itertools import chain

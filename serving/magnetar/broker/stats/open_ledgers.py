@@ -3,8 +3,6 @@
 Records have sizes only for closed ledgers, so the brokers that write the open ledgers are asked.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping

@@ -3,8 +3,6 @@
 They read records and ask brokers for what they have in memory. They open no shard of a user's topic.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from heapq import nlargest, nsmallest

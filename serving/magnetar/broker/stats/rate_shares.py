@@ -4,8 +4,6 @@ Once a second, a broker with rate-limited clients asks the other brokers for the
 It assumes that a broker that does not respond needs a full share. A broker without such clients sends no requests.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import defaultdict

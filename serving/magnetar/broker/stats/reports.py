@@ -1,7 +1,5 @@
 """Asks every broker for a report about itself."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import TypeVar

@@ -6,8 +6,6 @@ such a call, so two brokers that each believe the other is the owner cannot loop
 If no owner responds, a description is marked as incomplete, and a change is rejected.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Container

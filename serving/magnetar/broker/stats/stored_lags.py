@@ -10,8 +10,6 @@ ledger, so the broker opens that shard once and measures it like every open shar
 The broker also opens a shard whose backlog may be near its quota, so that `cluster health` can report it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress

@@ -4,8 +4,6 @@ The bucket of a subscription is at the owner of its topic's first open shard. It
 a new bucket. `shard/limits/shared_rate.py` decides which shard gets tokens.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from contextlib import suppress

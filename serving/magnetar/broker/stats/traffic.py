@@ -3,8 +3,6 @@
 Rates are computed from the totals that earlier requests have seen, so a shard that nobody asks about costs nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress

@@ -17,8 +17,6 @@ Any number of brokers can run these steps at the same time. `tests/broker/tier/t
 interleavings.
 """
 
-from __future__ import annotations
-
 import random
 from copy import copy
 

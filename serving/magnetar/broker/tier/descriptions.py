@@ -8,8 +8,6 @@ the next number only if no other broker has created it meanwhile. A higher numbe
 whatever the brokers' clocks say.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import replace
 

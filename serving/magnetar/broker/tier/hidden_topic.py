@@ -5,8 +5,6 @@ owner. Instead, every transaction of the restore requires the record to be uncha
 again and a cancellation marks it as deleted, so both fence an attempt that is still running.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Runs verifications and restores, which take longer than one request, while their clients poll for the result."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

@@ -1,7 +1,5 @@
 """Copies the archived objects of a shard into the folder of a restored shard."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator, Callable

@@ -1,7 +1,5 @@
 """Tests an object store before the cluster starts to use it."""
 
-from __future__ import annotations
-
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.model.records import ShardRecord
 from magnetar.tier.descriptions import description_numbers

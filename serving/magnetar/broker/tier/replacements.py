@@ -4,8 +4,6 @@ A shard's *archive* is its sequence of numbered objects in the object store. It 
 Lost messages are therefore replaced by entries of the kind LOST, which cover their offsets and which readers skip.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Iterator

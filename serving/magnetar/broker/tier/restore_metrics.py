@@ -1,7 +1,5 @@
 """Metrics for the restores from an archive and to an earlier time."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

@@ -10,8 +10,6 @@
 The source is only read, and two clusters never share an object. Nothing is deleted.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 

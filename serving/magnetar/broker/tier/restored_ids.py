@@ -6,8 +6,6 @@ itself and its positions are its offsets, so geo-replication treats it like any 
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from magnetar.metadata.model.records import LayoutShard
 from magnetar.wire import envelope, replicated
 from magnetar.wire.batch import parse_header

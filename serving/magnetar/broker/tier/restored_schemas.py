@@ -1,7 +1,5 @@
 """Stores the schemas of a restored topic under their original ids, which its messages contain."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from copy import deepcopy
 from graphlib import CycleError, TopologicalSorter

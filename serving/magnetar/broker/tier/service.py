@@ -6,8 +6,6 @@ overdue uploads (`survey.py`) and deletes unneeded objects (`sweep.py`). No elec
 two brokers to do this work at once.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable

@@ -4,8 +4,6 @@ due.
 Shards that are idle or have no owner do nothing by themselves, so only their records show that they have work to do.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 

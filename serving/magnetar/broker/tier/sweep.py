@@ -9,8 +9,6 @@ the cluster is noticed (`claims.py`) before it has deleted anything.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from math import inf
 from typing import NamedTuple

@@ -8,8 +8,6 @@ sweep at once. Objects with unrecognised names are never deleted.
 Objects that must be erased, by request or by their topic's policy, are deleted without the usual delay.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass, field
 from math import inf

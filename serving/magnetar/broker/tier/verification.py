@@ -7,8 +7,6 @@ An object cannot be overwritten, so it is deleted and created again. Its replace
 name, because a failure between these two steps would otherwise lose the intact blocks too.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator, Awaitable, Callable

@@ -4,8 +4,6 @@ While the limit is exceeded, subscriptions and schedule topics that have few del
 with many delayed messages receive no new messages.
 """
 
-from __future__ import annotations
-
 import structlog
 
 from magnetar.placement.served_shards import ServedShards

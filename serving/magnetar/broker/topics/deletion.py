@@ -12,8 +12,6 @@ The mark survives a broker crash during the deletion. Every broker remembers the
 deletion in its periodic sweep (`changes.py`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Iterator

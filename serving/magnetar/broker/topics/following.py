@@ -4,8 +4,6 @@ A change only marks its topic, and the layout is built when the stream can take 
 therefore gets fewer updates, and needs no queue.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from itertools import islice

@@ -1,7 +1,5 @@
 """Handles client requests, on any broker, to look up and watch a topic's layout and to register producer names."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence

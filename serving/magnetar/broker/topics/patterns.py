@@ -6,8 +6,6 @@ new topic never displaces an existing one.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from heapq import nsmallest
 from typing import NamedTuple

@@ -10,8 +10,6 @@ no client is involved when a message becomes due. Brokers therefore open these s
 4. The idle shards of a replicated namespace are reopened when this cluster becomes its primary.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress

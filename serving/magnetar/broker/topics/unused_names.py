@@ -8,8 +8,6 @@
    epoch, so its epochs never repeat, whatever the clocks say. See `catalog/producer_names.py`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

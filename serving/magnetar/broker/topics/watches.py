@@ -1,7 +1,5 @@
 """Serves clients that watch for topics matching their patterns. `patterns.py` decides what each client is sent."""
 
-from __future__ import annotations
-
 import asyncio
 
 from magnetar.broker.topics.patterns import TOPICS_MAX, MatchingTopics, News

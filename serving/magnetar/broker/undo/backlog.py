@@ -12,8 +12,6 @@ the request says what was skipped (see `scope.py`).
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 

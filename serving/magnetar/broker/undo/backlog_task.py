@@ -14,8 +14,6 @@ With `only`, step 2 is limited to the shards that are named whole, and step 3 to
 `former_filter`, step 1 sets the filter. Step 2 then makes the drops of the replaced filter durable, so step 3 sees all.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from copy import copy

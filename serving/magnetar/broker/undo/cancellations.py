@@ -4,8 +4,6 @@ They are copied to the schedule of an empty topic that has the source's subscrip
 source and its schedule do not change, so each message becomes due in only one of the two topics.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from copy import copy
 from dataclasses import replace

@@ -5,8 +5,6 @@ id to the record when its files no longer have the data (`bookie/deleted/erasure
 client asks for the state, and otherwise by the periodic sweep.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

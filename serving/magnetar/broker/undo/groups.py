@@ -4,8 +4,6 @@
 offsets may expire during a long copy. It asks again just before the topic appears, and then has the members removed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from copy import copy
 

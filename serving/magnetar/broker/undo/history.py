@@ -1,7 +1,5 @@
 """Reads the past versions of records from one bookie's copy of the metadata. Times are those of that bookie's clock."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress

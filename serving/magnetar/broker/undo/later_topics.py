@@ -11,8 +11,6 @@ A later topic was created under the name of the deleted one, usually by a client
 5. If a restored subscription also exists in the last later topic, a pause or a limit that was set there applies too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

@@ -4,8 +4,6 @@ Entries go only to bookies that have room for them (see `space.py`). If there ar
 that a later attempt can continue after it, and the copy waits.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Reads ledgers that may have been deleted, or may still be written, without changing them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 

@@ -1,7 +1,5 @@
 """Reads the messages and cursors that a shard has had since the restored time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing, suppress

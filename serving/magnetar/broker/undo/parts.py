@@ -1,7 +1,5 @@
 """The parts of a broker that undo uses."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from magnetar.broker.stats.shard_owners import ShardOwners

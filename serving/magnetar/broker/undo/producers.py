@@ -7,8 +7,6 @@ A producer that has connected to a later topic with the name may have started it
 only the state that its messages in that topic give it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Container
 from dataclasses import replace

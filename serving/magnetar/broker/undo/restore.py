@@ -9,8 +9,6 @@ for the ledgers that it has replaced.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace

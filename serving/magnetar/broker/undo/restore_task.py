@@ -11,8 +11,6 @@
 With `merge`, the restore has first taken the name from the topic that had it (see `reused_names/replacement.py`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import zlib
 from collections.abc import Sequence

@@ -7,8 +7,6 @@ child, so those of a later schedule are shifted beyond the ends of the earlier o
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Admin handlers for undo and erasure."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Awaitable
 

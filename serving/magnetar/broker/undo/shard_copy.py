@@ -3,8 +3,6 @@
 The source is only read. Linking its ledgers instead of copying them would race with the bookies' garbage collectors.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 from magnetar.broker.stats.shard_owners import ShardOwners

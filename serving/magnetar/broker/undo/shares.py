@@ -5,8 +5,6 @@ gets all offsets of the source, and those of the other shards' messages are gaps
 still identifies its message after a shift.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from zlib import crc32

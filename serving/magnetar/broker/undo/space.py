@@ -7,8 +7,6 @@ it. Bookies report their disks every few seconds, so the recent writes of restor
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Collection, Iterable
 

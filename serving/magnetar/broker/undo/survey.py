@@ -5,8 +5,6 @@ source is in use, the schedule is therefore read first. A message that becomes d
 whereas the opposite order would lose it.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass

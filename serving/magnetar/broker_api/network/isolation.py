@@ -5,8 +5,6 @@ protocols cannot mark metadata as stale, and a client asks another broker only i
 reaches the store, no shard can move, and the broker keeps serving.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from magnetar.broker_api.api import BrokerApi

@@ -4,8 +4,6 @@ Renewing a lease, or getting a response from a bookie, takes several iterations.
 requests that have arrived, an overloaded broker would lose its session and declare its bookies failed.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 

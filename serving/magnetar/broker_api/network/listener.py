@@ -4,8 +4,6 @@ The first byte distinguishes them: a TLS connection starts with the byte 22, whe
 length, whose first byte is at most 2.
 """
 
-from __future__ import annotations
-
 import asyncio
 import resource
 import socket

@@ -1,7 +1,5 @@
 """Console actions for access control: grant and revoke permissions, and revoke a token."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import cast
 

@@ -1,7 +1,5 @@
 """A change that a user makes from a page: a form, a dry run that shows what would happen, and the change itself."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TypeAlias

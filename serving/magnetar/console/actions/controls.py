@@ -1,7 +1,5 @@
 """Console actions that pause a subscription, resume it, and change its limits."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from magnetar.client import Client, SubscriptionControls

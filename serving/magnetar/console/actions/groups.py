@@ -1,7 +1,5 @@
 """The console action for a Kafka consumer group: reset its offsets in one topic."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from datetime import datetime

@@ -1,7 +1,5 @@
 """The console's form for the policy of a topic. Its fields come from the table in `runtime/policies.py`."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The console action that publishes a test message, with properties and with one of the topic's schemas."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from contextlib import suppress

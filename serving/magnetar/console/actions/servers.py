@@ -1,7 +1,5 @@
 """Console actions for brokers and bookies: draining, cordoning and rebalancing."""
 
-from __future__ import annotations
-
 from typing import Literal, cast, get_args
 
 from magnetar.client import Client, RebalanceOperation, RebalancePlan

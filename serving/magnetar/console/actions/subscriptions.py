@@ -1,7 +1,5 @@
 """Console actions for a subscription: seek, skip messages, replace the filter and delete."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """Console actions for a topic: create, publish, split, merge, republish dead letters and delete."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Console actions that restore a topic to an earlier time, and the hints that lead to them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace

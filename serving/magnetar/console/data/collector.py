@@ -3,8 +3,6 @@
 Users often open a chart only after something has gone wrong.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from datetime import UTC, datetime

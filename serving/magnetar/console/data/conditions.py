@@ -7,8 +7,6 @@ condition on an array matches if one of its elements does.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import json
 import shlex
 from collections.abc import Iterator

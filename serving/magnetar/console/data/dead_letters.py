@@ -1,7 +1,5 @@
 """Finds the newest dead letters of a pipeline."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """File downloads. A file stays in memory until the browser has received it, so only a few may run at a time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 

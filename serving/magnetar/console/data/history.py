@@ -7,8 +7,6 @@ largest backlogs are evicted first.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections import OrderedDict, deque
 from collections.abc import Hashable, Iterable, Mapping

@@ -1,7 +1,5 @@
 """The clock of a console's history."""
 
-from __future__ import annotations
-
 import time
 
 _BEGAN_S = time.time() - time.monotonic()

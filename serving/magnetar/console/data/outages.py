@@ -3,8 +3,6 @@
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 METADATA_STORE = "metadata store"
 """An error that contains these words comes from a broker that is running but cannot use the metadata store."""
 

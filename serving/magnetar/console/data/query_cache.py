@@ -7,8 +7,6 @@
    the last response took longer than that, the page does not wait for a new response.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -5,8 +5,6 @@ line, followed by the numbers of all series in the order that the object lists t
 both chart lines. The file is at most as large as the history in memory, 8 MB.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import os

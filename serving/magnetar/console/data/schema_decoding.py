@@ -1,7 +1,5 @@
 """Decodes schema-encoded payloads to JSON, using the cluster's schemas or a schema that the user pastes."""
 
-from __future__ import annotations
-
 from magnetar.client import Message, Schema, SchemaMismatch
 from magnetar.client._tooling.schemas import WriterSchema, as_json, exact_json, values_of
 from magnetar.client.schema import PREFIX_BYTES, schema_id_of

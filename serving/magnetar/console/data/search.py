@@ -10,8 +10,6 @@ Messages from several shards are shown in order of publish time. Across windows,
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence

@@ -5,8 +5,6 @@ most SEARCHES_AT_ONCE searches run at a time. Further searches are rejected, bec
 as consumers do.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

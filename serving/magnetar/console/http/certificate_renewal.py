@@ -1,7 +1,5 @@
 """The certificate of the console. When its files are replaced, the next connection gets the new one."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import ssl

@@ -1,7 +1,5 @@
 """Browser connections. A connection that sends no request or reads no response is closed, to make way for others."""
 
-from __future__ import annotations
-
 import asyncio
 
 from uvicorn.protocols.http.h11_impl import H11Protocol

@@ -1,7 +1,5 @@
 """The console's listening socket. It limits connections per address, including those that have not started TLS."""
 
-from __future__ import annotations
-
 import socket
 from typing import Any
 from weakref import WeakKeyDictionary

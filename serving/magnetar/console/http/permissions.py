@@ -5,8 +5,6 @@ The cluster enforces what a user may do. These settings only hide the features t
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 

@@ -6,8 +6,6 @@
    shows the outcome of the first click.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections import OrderedDict

@@ -1,7 +1,5 @@
 """The pages of geo-replication."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from functools import partial

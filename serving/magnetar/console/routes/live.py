@@ -1,7 +1,5 @@
 """The pages that show the current state. Browsers poll them, so they query the cluster through `QueryCache`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from dataclasses import replace

@@ -3,8 +3,6 @@
 The browser keeps the session id in a cookie that scripts cannot read and that is sent only to this console.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

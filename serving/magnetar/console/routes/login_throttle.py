@@ -5,8 +5,6 @@ Tokens are too long to guess. The limit keeps a program that retries endlessly f
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """The pages that read messages: the search in a topic, a single message, and the download of its payload."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Mapping

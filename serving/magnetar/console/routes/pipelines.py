@@ -1,7 +1,5 @@
 """The pages of pipelines. They read the state topics with the permissions of the user."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from functools import partial

@@ -1,7 +1,5 @@
 """Helpers that inspect a request: which page it is for, and whether it came from this console."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import TypeAlias
 

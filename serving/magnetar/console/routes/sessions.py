@@ -7,8 +7,6 @@
 3. The console polls the cluster for each user's permissions. A user whose token becomes invalid is logged out.
 """
 
-from __future__ import annotations
-
 import secrets
 import time
 from collections.abc import Callable

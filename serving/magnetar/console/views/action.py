@@ -3,8 +3,6 @@
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from magnetar.console.actions.action import Outcome, PageChange
 from magnetar.console.widgets.form import FormField, PageForm, Values, hidden
 from magnetar.console.widgets.page import Page, Section, remark

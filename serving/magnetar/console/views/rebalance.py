@@ -3,8 +3,6 @@
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from magnetar.console.views.staleness import empty, missing

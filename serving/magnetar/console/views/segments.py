@@ -6,8 +6,6 @@ shard. Only the SHARDS_MAX largest shards are drawn, and bookies beyond BOOKIES_
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence, Set
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ A chart fills the width of the page. Only the lines are stretched, and all label
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime

@@ -6,8 +6,6 @@ of their programs.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Sequence

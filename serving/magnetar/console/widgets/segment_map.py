@@ -5,8 +5,6 @@ Positions and sizes are percentages of a row, so the map fits any screen. `views
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -6,8 +6,6 @@ same width. Otherwise, hours without a change would leave no space for a minute 
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """The gateway's connections to the cluster. Each token has its own client, so the brokers authorize every request."""
 
-from __future__ import annotations
-
 import os
 import re
 from contextlib import AbstractAsyncContextManager

@@ -1,7 +1,5 @@
 """The state of a running gateway, and the limits that apply to requests of both protocols."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
 

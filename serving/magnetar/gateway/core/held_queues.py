@@ -9,8 +9,6 @@ gateway that holds the message does not learn of this and nacks the message late
 Only the gateway that holds a message can nack it or extend its timeout.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import secrets

@@ -8,8 +8,6 @@
    wait for the next pull, the consumer *sweeps*: it asks for offers for a moment.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections import defaultdict

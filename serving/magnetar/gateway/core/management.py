@@ -1,7 +1,5 @@
 """Creates topics and subscriptions, and counts and purges a subscription's messages, with the caller's permissions."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from datetime import UTC, datetime
 from typing import NamedTuple

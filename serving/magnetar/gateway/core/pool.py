@@ -1,7 +1,5 @@
 """Keeps clients, producers and consumers open between requests, because opening one takes several round trips."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable, Hashable

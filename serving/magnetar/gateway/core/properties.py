@@ -5,8 +5,6 @@ Kafka headers may have any bytes. The client library represents a byte that is n
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from magnetar.client import InvalidArgument

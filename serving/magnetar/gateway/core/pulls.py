@@ -4,8 +4,6 @@ Nothing here has to survive the gateway. If it is lost, the latest deliveries st
 for the next pull.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from collections.abc import Callable, Collection

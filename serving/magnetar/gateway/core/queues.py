@@ -4,8 +4,6 @@ The brokers store a lease for each delivery (`leased_queue.py`), so every reques
 cluster's feature level allows leases, the gateway holds the messages itself (`held_queues.py`).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress

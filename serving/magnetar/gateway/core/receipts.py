@@ -9,8 +9,6 @@ message. It is not a signature: the brokers authorize each acknowledgement.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import NamedTuple

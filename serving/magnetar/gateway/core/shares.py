@@ -5,8 +5,6 @@ Otherwise the oldest pull would take a whole burst, and its caller would work th
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 RETURN_S = 0.1

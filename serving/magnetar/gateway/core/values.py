@@ -3,8 +3,6 @@
 A message is delivered even if its schema cannot be read. It then has no value, and its payload is unchanged.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections import OrderedDict

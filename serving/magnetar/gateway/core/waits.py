@@ -1,7 +1,5 @@
 """Limits the requests that wait for messages, and ends them when the gateway stops."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Coroutine

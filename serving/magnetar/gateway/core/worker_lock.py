@@ -1,7 +1,5 @@
 """Lets the pulls of a queue wait for messages one after another, beginning with the worker that has waited longest."""
 
-from __future__ import annotations
-
 import asyncio
 from heapq import heapify, heappop, heappush, heapreplace
 from itertools import count

@@ -19,8 +19,6 @@ reads them in order. Rules:
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict, defaultdict
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ The leases stay uncounted until a message fails. If the gateway stops or dies, t
 messages through another gateway, and those that it drops lose no attempt.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Converts between the messages of the gRPC API and those of the client library, and sends them to the caller."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The gRPC server of the gateway: its methods, their errors, and reflection."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Mapping

@@ -1,7 +1,5 @@
 """Serves one `Subscribe` call, which has a consumer of its own."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """The gateway's ASGI application: decides which requests are allowed, routes them, and reports their errors."""
 
-from __future__ import annotations
-
 import logging
 from importlib.resources import files
 

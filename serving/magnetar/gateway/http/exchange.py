@@ -1,7 +1,5 @@
 """One HTTP request and its response."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Coroutine, Mapping, Sequence

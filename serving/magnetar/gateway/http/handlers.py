@@ -1,7 +1,5 @@
 """The handlers of the operations on topics and subscriptions."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Builds the OpenAPI document of the HTTP API."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

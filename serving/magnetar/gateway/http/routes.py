@@ -1,7 +1,5 @@
 """The operations of the HTTP API. Both the application and the OpenAPI document are built from this table."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from typing import NamedTuple
 

@@ -11,8 +11,6 @@ loop and delays all other requests.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from itertools import islice
 from typing import TypeAlias

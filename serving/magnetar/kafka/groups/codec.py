@@ -11,8 +11,6 @@ Offsets are keyed by shard. A topic that is deleted and recreated has different 
 new topic.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from magnetar.kafka.groups.events import GroupOffset, GroupRecord, MemberRecord

@@ -10,8 +10,6 @@ Groups of other protocol types, such as Kafka Connect groups, have their own for
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress

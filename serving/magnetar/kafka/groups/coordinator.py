@@ -6,8 +6,6 @@ after it has loaded the whole shard. An earlier response could report an offset 
 loaded yet.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Finds shards that have been deleted. Their offsets are obsolete once the deletion cannot be undone anymore."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from collections.abc import Set as AbstractSet
 

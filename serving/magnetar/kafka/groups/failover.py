@@ -5,8 +5,6 @@ only error that makes every client report the problem instead of retrying. Durin
 an error that clients retry. `mirror.py` describes how the offsets reach the other cluster.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Iterable

@@ -7,8 +7,6 @@ whole group, or read back their own commits while the group has no members.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from magnetar.kafka.groups.events import GroupOffset

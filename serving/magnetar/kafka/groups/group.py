@@ -21,8 +21,6 @@ must be stored.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from magnetar.kafka.groups.consumer_protocol import wants_the_same

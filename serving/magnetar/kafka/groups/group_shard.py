@@ -16,8 +16,6 @@ Offsets in deleted topics are removed too, after the undo period or when the tab
 accumulate in a group that keeps being reused for new topics, because a group in use never expires.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence

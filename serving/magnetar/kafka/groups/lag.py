@@ -4,8 +4,6 @@ Unlike a native subscription, a group has no cursor in the shards that it consum
 its lag. To compute the metrics, the group's coordinator queries the owners of those shards.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Sequence

@@ -6,8 +6,6 @@
    back an old position when those offsets expire, days later.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from magnetar.broker_api.api import BrokerApi

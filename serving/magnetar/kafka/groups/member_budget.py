@@ -7,8 +7,6 @@ the total use is still at most twice the budget.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 MEMBERS_BYTES_MAX = 128 << 20

@@ -14,8 +14,6 @@
    topic's subscription has the only copy of the group's position.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 from weakref import WeakValueDictionary

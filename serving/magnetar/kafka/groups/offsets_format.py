@@ -10,8 +10,6 @@ tagged fields, which all lag monitors can read.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from typing import NamedTuple

@@ -10,8 +10,6 @@
 5. Commits for the view itself are omitted, because a reader that commits after each record would never catch up.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Makes a shard of consumer groups a participant of transactions. `pending_offsets.py` has the rules."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import partial

@@ -9,8 +9,6 @@
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable
 from typing import NamedTuple

@@ -3,8 +3,6 @@
 It reads offsets as OffsetFetch does, and stores them as OffsetCommit does for a client that is not a member.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from magnetar.broker_api.api import BrokerApi

@@ -8,8 +8,6 @@
 5. The members are removed, because they have their positions in memory. They rejoin, and read the restored offsets.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from magnetar.catalog.errors import RETRY_AFTER_MS

@@ -9,8 +9,6 @@
    recognised by its connection, and refused.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Mapping
 from contextlib import suppress

@@ -4,8 +4,6 @@ Every change of a grant goes through the native `ChangeGrant` handler with the c
 grant and revoke the same permissions through Kafka's API as with `magnetar access`.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from dataclasses import replace
 from functools import partial

@@ -3,8 +3,6 @@
 Every change goes through the native `ConfigureLimits` handler with the client's identity.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 from magnetar.broker_api.api import BrokerApi

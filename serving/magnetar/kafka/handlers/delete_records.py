@@ -4,8 +4,6 @@ Once the response is sent, the partition begins at the given offset for every cl
 still receive the messages that they have not acknowledged. Space is freed in whole segments, as for all old messages.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import NamedTuple
 

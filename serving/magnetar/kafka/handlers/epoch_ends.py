@@ -4,8 +4,6 @@ Every epoch gets an end, even one that this partition never had. Otherwise the c
 `auto.offset.reset`, which skips messages by default.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from magnetar.kafka.partitions.epochs import problem_of_epoch

@@ -16,8 +16,6 @@
    the response also list only those (`partitions/fetch_sessions.py`).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

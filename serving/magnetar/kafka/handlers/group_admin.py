@@ -1,7 +1,5 @@
 """Handles the admin requests that list, describe and delete consumer groups."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from magnetar.kafka.groups.authorization import own_offsets

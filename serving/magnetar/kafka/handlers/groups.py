@@ -1,7 +1,5 @@
 """Handles the requests with which consumers find their group's coordinator and join, stay in and leave the group."""
 
-from __future__ import annotations
-
 from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING

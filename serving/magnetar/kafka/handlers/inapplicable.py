@@ -5,8 +5,6 @@ ApiVersions, because clients change their behaviour when they see them, or repor
 serve the clients that send a request without checking ApiVersions.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Mapping
 from functools import partial
 

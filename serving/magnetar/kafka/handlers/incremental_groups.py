@@ -1,7 +1,5 @@
 """Handles the requests that are specific to groups with `group.protocol=consumer`. See `groups/incremental/`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import partial
 from uuid import uuid4

@@ -4,8 +4,6 @@ For a timestamp, the result is the first message with that timestamp or a later 
 A request sees the same messages as a Fetch request with its isolation level.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import NamedTuple
 from weakref import WeakKeyDictionary

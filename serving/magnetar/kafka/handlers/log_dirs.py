@@ -5,8 +5,6 @@ partitions that it serves. Brokers have no log directories, because bookies stor
 one replica.
 """
 
-from __future__ import annotations
-
 from magnetar.broker_api.api import BrokerApi
 from magnetar.catalog.partitions import partition_shards
 from magnetar.kafka.handlers.metadata import MetadataHandler

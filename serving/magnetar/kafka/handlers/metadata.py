@@ -4,8 +4,6 @@ A broker is listed only if Kafka clients can reach it. If clients cannot reach t
 partition is reported as having no leader, and clients retry.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Mapping
 from contextlib import aclosing, nullcontext

@@ -1,7 +1,5 @@
 """Lets Kafka requests use the handlers of the native admin API, so that both protocols apply the same checks."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

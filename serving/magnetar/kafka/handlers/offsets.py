@@ -4,8 +4,6 @@ Offsets are stored by shard. Clients identify an offset by topic and partition, 
 shard. A topic that was deleted and recreated has new shards, so it has no offsets.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial

@@ -16,8 +16,6 @@
 8. A large batch waits for its turn (`broker_api/turns.py`) as it does for capacity.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import suppress

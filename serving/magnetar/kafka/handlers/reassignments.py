@@ -3,8 +3,6 @@
 No data moves, so a reassignment is complete at once. See `partitions/replicas.py`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Set
 from dataclasses import replace

@@ -5,8 +5,6 @@ token. The client may reauthenticate on the same connection before the token exp
 permission for any topic is disconnected (see `network/connection.py`).
 """
 
-from __future__ import annotations
-
 import secrets
 from dataclasses import replace
 from typing import TYPE_CHECKING

@@ -3,8 +3,6 @@
 The changes of one user are one metadata transaction, so they all take effect or none does.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import defaultdict
 from collections.abc import Callable, Sequence

@@ -4,8 +4,6 @@ Any broker can handle these requests. The replication factor that a client reque
 bookies replicate the data.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence

@@ -4,8 +4,6 @@ Tools are not the only users of these requests: after a restart, Flink uses them
 abort. A broker therefore confirms that it is still the owner before it reports that no transaction is open.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 from magnetar.broker_api.api import BrokerApi

@@ -1,7 +1,5 @@
 """Handles the requests that producers send to their transaction coordinator, and InitProducerId of all producers."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from magnetar.broker_api.api import BrokerApi

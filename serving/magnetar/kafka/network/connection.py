@@ -9,8 +9,6 @@
    responds to no other requests from such a client.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Mapping

@@ -5,8 +5,6 @@
    each other client therefore gets at most one permit.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, deque
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Pauses, throttles and finishes a Kafka connection on behalf of the request handlers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

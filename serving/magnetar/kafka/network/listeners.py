@@ -3,8 +3,6 @@
 Each has its own advertised address and TLS. They share the limits on connections, as Kafka's listeners do.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import Callable

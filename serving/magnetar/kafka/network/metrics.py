@@ -1,7 +1,5 @@
 """Metrics of the Kafka listener."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from prometheus_client import CollectorRegistry, Counter, Gauge

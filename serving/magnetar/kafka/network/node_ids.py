@@ -5,8 +5,6 @@ record of a broker that is not running is deleted once NODES_KEPT newer ids exis
 too. That broker would get a new id.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 

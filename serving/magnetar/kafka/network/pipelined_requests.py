@@ -9,8 +9,6 @@ rest, which the client resends in order and with a new timeout.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 BUFFERED_BYTES_MAX = 16 << 20
 """An upper estimate of the bytes that the socket buffers of a client and a broker hold together."""
 PERIOD_S_MAX = 22.0

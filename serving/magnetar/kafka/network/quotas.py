@@ -5,8 +5,6 @@ and connections to group coordinators are not limited. A throttled client is tol
 all clients obey it, so the broker also stops reading the connection for that time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 

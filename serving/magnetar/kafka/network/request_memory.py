@@ -22,8 +22,6 @@ There are two budgets: `prompt` for requests that make normal progress, and a se
    until it has been handled.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 

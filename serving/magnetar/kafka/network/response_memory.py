@@ -7,8 +7,6 @@ only a few clients read slowly.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 UNREAD_BYTES_MAX = 64 << 20
 RESPONSE_BYTES_MAX = 8 << 20
 RESPONSE_BYTES_LEAST = 64 << 10

@@ -9,8 +9,6 @@
    connection for every message, and would otherwise fill the shard's memory with ids.
 """
 
-from __future__ import annotations
-
 import asyncio
 import uuid
 from heapq import heappop, heappush

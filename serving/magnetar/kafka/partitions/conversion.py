@@ -5,8 +5,6 @@ batch is converted in slices, and other tasks run between the slices. Batches th
 as stored and are never converted.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 Partitions have no epochs while the feature level allows older brokers, which would deliver batches without them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from weakref import WeakKeyDictionary
 

@@ -5,8 +5,6 @@ another, and a client that starts a session with every request only replaces its
 they reconnect.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple

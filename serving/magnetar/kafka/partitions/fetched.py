@@ -11,8 +11,6 @@ of the request would not do: librdkafka rotates it with each request, even if a 
 Records are never delivered from a parked partition, so a delivery is always checked against the current state.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from math import inf

@@ -12,8 +12,6 @@ partition has the next turn.
 5. Reads from the object store continue in the background. Only a few partitions have one, and the others wait.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Iterable

@@ -20,8 +20,6 @@ If no message remains, Faust is told that the partition starts at its end. A low
 worker stops if the offset on its disk is beyond the end.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from typing import NamedTuple

@@ -5,8 +5,6 @@ bounds of the segments on bookies normally give that time, and two searches conf
 store or in a segment without bounds, or if it was deleted, a binary search over the times finds the result.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 from magnetar.broker_api.log_view import LogView

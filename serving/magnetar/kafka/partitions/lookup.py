@@ -3,8 +3,6 @@
 Consumers handle only a few error codes in responses to reads, and fail on any other code.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from math import inf

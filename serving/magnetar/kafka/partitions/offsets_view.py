@@ -8,8 +8,6 @@ Clients find the view only by its name. If it were in the list of all topics, li
 that subscribe by pattern.
 """
 
-from __future__ import annotations
-
 from magnetar.broker_api.api import BrokerApi
 from magnetar.catalog.internal_topics import KAFKA_GROUP_SHARDS, KAFKA_GROUPS, OFFSETS_VIEW
 from magnetar.metadata.model.records import TopicRecord

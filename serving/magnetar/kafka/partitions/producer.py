@@ -8,8 +8,6 @@ stored". Any other error would make clients assume that the batch is not stored,
 messages again.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar

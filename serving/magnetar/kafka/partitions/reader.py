@@ -3,8 +3,6 @@
 The reader continues past offsets without messages to the next batch. `gaps.py` takes over if none is within reach.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from bisect import bisect_left, bisect_right

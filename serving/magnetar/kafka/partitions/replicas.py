@@ -7,8 +7,6 @@ The length must not change while a broker is down, because those tools would the
 stopped broker therefore stays in the list as an offline replica, but only while no running broker can take its place.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterable, Sequence
 from itertools import islice

@@ -9,8 +9,6 @@ The client reconnects and resends everything in order.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from magnetar.kafka.protocol.errors import ErrorCode
 
 FAILED_MAX = 100

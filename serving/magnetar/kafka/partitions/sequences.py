@@ -29,8 +29,6 @@ Rules:
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from math import inf
 from typing import NamedTuple
 

@@ -5,8 +5,6 @@ Stored messages never change, so later searches skip every range whose largest t
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from operator import attrgetter
 from typing import NamedTuple

@@ -14,8 +14,6 @@ Step 3 could take hours in a large shard that an older release wrote. If there i
 search of the earlier messages therefore ends at a deadline, and the next search continues from there.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from math import inf

@@ -5,8 +5,6 @@ reused, so a topic that is deleted and created again gets another id. A topic wi
 never loses a shard. Partitions that are added later are left out of the id, because their shard ids may be lower.
 """
 
-from __future__ import annotations
-
 import hashlib
 
 from magnetar.catalog.internal_topics import KAFKA_GROUPS, OFFSETS_VIEW

@@ -18,8 +18,6 @@ takes a retriable error. If a batch gets a retriable error while its transaction
 resends nor drops the batch, and the abort hangs. Rule 3 applies only after a move, which causes such errors anyway.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from contextlib import suppress

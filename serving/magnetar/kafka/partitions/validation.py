@@ -5,8 +5,6 @@ permits are shared fairly among client hosts. A batch is first decompressed with
 meet. A batch that exceeds the limit waits for one of the few permits for large batches.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Iterator

@@ -4,8 +4,6 @@ A message is a dict whose keys are Kafka's field names in snake_case (`wire/kafk
 Kafka server has a `handlers` method that returns its handlers by API key. `server.py` lists the components.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Awaitable, Callable, Mapping

@@ -1,7 +1,5 @@
 """Reports a client's permissions as Kafka's authorized operations, which are a bit set of ACL operation codes."""
 
-from __future__ import annotations
-
 from magnetar.kafka.protocol.apis import KafkaConnection
 from magnetar.metadata.model.access_records import AclOperation
 from magnetar.node.authorization import Rule

@@ -5,8 +5,6 @@ Tools compare what they have created with what they list, so a second name for t
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from magnetar.auth.grants import checked_principal
 from magnetar.node.authorization import ANONYMOUS
 from magnetar.wire.names import InvalidName, check_name

@@ -3,8 +3,6 @@
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 from magnetar.kafka.protocol.apis import ApiKey

@@ -6,8 +6,6 @@ client sends the token.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import hashlib

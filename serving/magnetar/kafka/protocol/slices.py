@@ -1,7 +1,5 @@
 """Processes the elements of a large request in slices, so that other clients are served in between."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterable
 

@@ -11,8 +11,6 @@ therefore asks the coordinator. The response is an *admission*, which gives the 
 4. Admissions exist only in memory. The shard's next owner asks again.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field

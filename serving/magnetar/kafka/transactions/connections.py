@@ -1,7 +1,5 @@
 """Applies the rules of `proofs.py` to a broker's connections and shards."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Hashable
 from functools import partial
 

@@ -5,8 +5,6 @@ coordinator would otherwise admit batches to a transaction that has ended, or fe
 has initialized.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Hashable
 from contextlib import asynccontextmanager

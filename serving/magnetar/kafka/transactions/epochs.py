@@ -17,8 +17,6 @@ Each function returns the record to store, or the same record if the request cha
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import replace
 from typing import NamedTuple

@@ -19,8 +19,6 @@ The broker therefore executes requests to coordinators only on a *proven* connec
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Hashable
 from dataclasses import dataclass, field
 from itertools import islice

@@ -1,7 +1,5 @@
 """The storage format of cursors: cursor ledger entries, and the inline state of a cleanly closed shard."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 
 from google.protobuf.message import DecodeError

@@ -6,8 +6,6 @@ operations update the counts of a whole batch.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from pyroaring import BitMap64

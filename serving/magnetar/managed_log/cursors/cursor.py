@@ -18,8 +18,6 @@ Rules:
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 

@@ -6,8 +6,6 @@ lease stays in the table until its message is acknowledged, nacked or leased aga
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from struct import pack, unpack
 

@@ -13,8 +13,6 @@ publishes them to the target topic, one list at a time.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -19,8 +19,6 @@ Rules:
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from enum import Enum

@@ -7,8 +7,6 @@ rest of its ledger, and the dropped bytes stay on the bookies until the whole se
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Searches a merged ledger for the cuts that `cuts.py` describes."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 
 from magnetar.ledger.errors import ReadError

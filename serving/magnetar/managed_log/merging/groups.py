@@ -17,8 +17,6 @@ All periods are multiples of `segment_s`.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterator, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple

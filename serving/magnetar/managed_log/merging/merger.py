@@ -27,8 +27,6 @@ A topic that erases deleted messages can have merged segments from before that p
 one, it is rewritten alone, with a placeholder for the dropped messages.
 """  # noqa: E501 - a row of a table is one line
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from dataclasses import replace

@@ -7,8 +7,6 @@ first.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import OrderedDict
 from collections.abc import Sequence

@@ -13,8 +13,6 @@ reading until they receive the message before the end offset.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 

@@ -5,8 +5,6 @@ An offset has no message if compaction has removed the message, or if the messag
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 

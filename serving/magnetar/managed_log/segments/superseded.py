@@ -6,8 +6,6 @@ ranges, only their end is stored, and readers of a table refuse the values below
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

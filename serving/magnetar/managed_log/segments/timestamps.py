@@ -8,8 +8,6 @@ the search reads that segment.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 

@@ -9,8 +9,6 @@ The leader also runs the rebalancing operations that operators request (`moves_t
 balancing is suspended, and it splits and merges shards (`resharding/autoscale_task.py`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import suppress

@@ -18,8 +18,6 @@ Drained and stopping brokers count as gone, and an undrained broker counts as ha
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 

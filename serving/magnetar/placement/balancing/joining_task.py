@@ -6,8 +6,6 @@ The moves come from a rebalancing plan (`planner.py`) that has the new brokers a
 hand-offs, one at a time. A rebalancing that an operator requested takes priority.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection, Mapping
 

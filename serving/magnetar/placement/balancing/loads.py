@@ -11,8 +11,6 @@ averaged, a shard that moves away takes its part with it.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Iterable, Mapping

@@ -7,8 +7,6 @@ after all other moves, up to FAILURES_MAX attempts in total.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace

@@ -5,8 +5,6 @@ seconds, at most one shard every PACE_S, and then stores the progress. A pause o
 of the pass.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 

@@ -3,8 +3,6 @@
 All other requests are the same for brokers and bookies, and are in `repair/rebalance/requests.py`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Mapping, Sequence
 

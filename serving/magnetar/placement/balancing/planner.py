@@ -23,8 +23,6 @@ counts, and the larger result is used.
 Pure: a plan is a function of one snapshot.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """The calls to bookies that failure detection makes. Bookies respond to them without using their disks."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 

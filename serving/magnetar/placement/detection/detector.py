@@ -14,8 +14,6 @@ rare, and keep them from causing more of their kind:
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass

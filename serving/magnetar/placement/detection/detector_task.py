@@ -5,8 +5,6 @@ control, these calls need a broker's certificate. Only a broker with a session c
 remove each other.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

@@ -14,8 +14,6 @@
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from collections.abc import Set as AbstractSet

@@ -4,8 +4,6 @@ A broker withdraws by ending its own session and registering again as unfit. The
 after a crash. That includes the shards of group and transaction coordinators.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """Ends a broker's session in the metadata store before its lease expires, and reports why sessions have ended."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

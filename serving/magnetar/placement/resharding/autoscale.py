@@ -17,8 +17,6 @@ If a merged shard had to be split again soon afterwards, the topic must be quiet
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from itertools import pairwise

@@ -6,8 +6,6 @@ from the reported loads. Topics that have several shards or their own policy are
 metadata watch.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence

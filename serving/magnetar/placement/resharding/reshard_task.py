@@ -5,8 +5,6 @@ reshard runs in its own task, so cancelling a caller does not stop it. While it 
 closed or resharded by another request.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence

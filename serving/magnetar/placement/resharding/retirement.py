@@ -14,8 +14,6 @@ and, if the shard still exists, claims it again. The claim changes the shard's r
 longer be applied.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 import structlog

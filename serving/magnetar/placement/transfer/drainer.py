@@ -8,8 +8,6 @@ A stopping broker also hands off its idle shards if the shutdown takes long. Oth
 before its session ends, so clients that need them would have to wait until then.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 

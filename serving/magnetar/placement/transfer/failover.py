@@ -22,8 +22,6 @@ A takeover in bulk needs about one request for a shard instead of four or five, 
 Whenever the set of brokers changes, they check all shards without a live owner, because a claimant may have died.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

@@ -49,8 +49,6 @@ Crashes:
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import Enum
 

@@ -1,7 +1,5 @@
 """Converts the records and state that brokers exchange during a hand-off to and from protobuf messages."""
 
-from __future__ import annotations
-
 from magnetar.managed_log.recovery import Inheritance
 from magnetar.metadata.model.codec import decode_ledger, encode_ledger
 from magnetar.metadata.model.records import LedgerRecord

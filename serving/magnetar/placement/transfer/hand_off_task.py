@@ -3,8 +3,6 @@
 Each hand-off runs in its own task, so cancelling a caller does not stop it. The target's side is in `incoming.py`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 from contextlib import suppress

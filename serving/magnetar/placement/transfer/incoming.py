@@ -3,8 +3,6 @@
 An expected shard is opened like any other (`served_shards.py`). The number of expected shards is limited.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from contextlib import suppress

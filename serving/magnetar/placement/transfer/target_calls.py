@@ -3,8 +3,6 @@
 The shards of a batch then reach each step at the same time, so their metadata requests share batches too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from magnetar.node.rpc import RpcError

@@ -1,7 +1,5 @@
 """What the handler of an HTTP route knows of its request."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The routes that show single messages and their ids."""
 
-from __future__ import annotations
-
 import base64
 import json
 import re

@@ -3,8 +3,6 @@
 Topics need no tenant or namespace to exist. These routes show one if it was created here, or has a topic or a policy.
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from http import HTTPStatus

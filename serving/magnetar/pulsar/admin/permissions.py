@@ -3,8 +3,6 @@
 The role NAME is the principal `token:NAME`. A user of the identity provider has the role `user:SUBJECT`.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from dataclasses import replace
 

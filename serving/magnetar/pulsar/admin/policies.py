@@ -1,7 +1,5 @@
 """The routes for the policies of namespaces and topics. A policy that Magnetar would not honour is refused."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 

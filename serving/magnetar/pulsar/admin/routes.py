@@ -5,8 +5,6 @@ Any broker answers any request, so there are no redirects. A handler returns a J
 admin service.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from http import HTTPStatus

@@ -1,7 +1,5 @@
 """The routes that read, upload and delete the schemas of a topic."""
 
-from __future__ import annotations
-
 import json
 from http import HTTPStatus
 from typing import Any

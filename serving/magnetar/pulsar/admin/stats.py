@@ -4,8 +4,6 @@ Clients read a missing figure as 0, so the figures that monitors use are always 
 that may list the topic's subscriptions gets all figures. The names of clients need `produce` or `consume`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from http import HTTPStatus

@@ -1,7 +1,5 @@
 """The routes that list, create, move and delete subscriptions."""
 
-from __future__ import annotations
-
 from magnetar.node.authorization import Resource, Rule
 from magnetar.pulsar.admin.call import Call, HttpProblem, unsupported
 from magnetar.pulsar.ids import LATEST_ID

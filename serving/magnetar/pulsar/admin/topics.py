@@ -1,7 +1,5 @@
 """The routes that look up, list, create, delete, move and compact topics."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from http import HTTPStatus
 

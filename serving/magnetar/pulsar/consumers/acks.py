@@ -9,8 +9,6 @@ chunks have the size 0, because clients acknowledge those of a message that they
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import re
 import struct
 from collections.abc import Iterable, Mapping

@@ -11,8 +11,6 @@ request when it reconnects. The shard's producer table therefore has a *bookmark
    its connection has ended.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

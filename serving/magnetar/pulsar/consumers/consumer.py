@@ -9,8 +9,6 @@ Rules:
    cumulative acknowledgement. The exception is a failed decryption, where the application chose to discard it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from pyroaring import BitMap64

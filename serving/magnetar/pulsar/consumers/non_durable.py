@@ -5,8 +5,6 @@ consumers of a non-persistent topic. It is deleted when its last consumer closes
 connection or its broker, the subscription waits for it, so that a reconnection loses no message.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from weakref import WeakValueDictionary

@@ -1,7 +1,5 @@
 """Checks a Subscribe command, and attaches its consumer to a subscription or opens its reader."""
 
-from __future__ import annotations
-
 from magnetar.broker_api.api import BrokerApi
 from magnetar.broker_api.consuming import ShardConsumer
 from magnetar.metadata.model.codec import start_position_to_message

@@ -8,8 +8,6 @@ which are read from the log, so the dispatchers need not keep chunks together. W
 acknowledged without being sent. The log keeps it all the same while the first chunk is unacknowledged.
 """
 
-from __future__ import annotations
-
 import asyncio
 import struct
 from collections import OrderedDict, deque

@@ -6,8 +6,6 @@ The broker cannot tell a client why it closes a consumer. The client drops its b
 and learns of a lasting cause from the response.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import suppress

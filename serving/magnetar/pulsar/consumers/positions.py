@@ -1,7 +1,5 @@
 """Converts between message ids and offsets where that takes a look into the log."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from contextlib import suppress

@@ -5,8 +5,6 @@ under the same consumer id. A reader's client does not know where a seek to a ti
 that until the reader returns. `bookmarks.py` covers a reader that returns on another connection.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextlib import nullcontext, suppress

@@ -10,8 +10,6 @@
 6. If the Hello names another broker, the connection is handed to `relay.py`, and that broker applies these rules.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from contextlib import suppress

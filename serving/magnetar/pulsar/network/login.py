@@ -1,7 +1,5 @@
 """Checks the first command of a connection, and the tokens with which a client logs in and stays logged in."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from magnetar.node.authorization import ANONYMOUS, Authorizer, Caller, PortKind, Rule

@@ -1,7 +1,5 @@
 """Metrics of the listener for Pulsar's clients."""
 
-from __future__ import annotations
-
 from functools import cache
 
 from prometheus_client import CollectorRegistry, Counter, Gauge

@@ -12,8 +12,6 @@ the owner in its Hello.
 4. All later bytes pass unchanged (`splice.py`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 One side is not read while the other side's socket is full, so a pair holds only the buffers of its transports.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

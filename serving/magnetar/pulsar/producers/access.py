@@ -6,8 +6,6 @@
 3. Waiting producers take their turns in the order of their requests.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -4,8 +4,6 @@ Each kind of client chooses a key's partition by its own hash, so a key that bot
 record says that Pulsar's producers have published keys, and native producers find that in the topic's layout.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from dataclasses import replace

@@ -10,8 +10,6 @@
 5. The chunks of a message are stored together, and count as one Send for deduplication. See `chunks.py`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Sequence

@@ -4,8 +4,6 @@ Pulsar's producers have no window. A rate limit, a full shard and a tenant's fai
 holding its whole connection, as they do in Pulsar.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Coroutine

@@ -1,7 +1,5 @@
 """What the handlers of commands know of a client's connection."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine
 from typing import Any, Protocol, TypeAlias
 

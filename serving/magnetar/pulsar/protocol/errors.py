@@ -1,7 +1,5 @@
 """The error codes of Pulsar's protocol, and the responses that carry them."""
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import Any
 

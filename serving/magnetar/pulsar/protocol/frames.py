@@ -6,8 +6,6 @@
 Only a Send and a Delivery have content.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import Any
 

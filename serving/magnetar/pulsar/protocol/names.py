@@ -3,8 +3,6 @@
 Characters that Magnetar's names cannot have are escaped (see `wire/names.py`). That includes any further slash.
 """
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 from urllib.parse import unquote

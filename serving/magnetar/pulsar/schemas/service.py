@@ -6,8 +6,6 @@
    are repeated, so each version is compatible with its actual predecessor.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from functools import partial
 

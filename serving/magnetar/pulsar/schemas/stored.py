@@ -6,8 +6,6 @@ has one, so that the registry can validate, compare and show it.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import re

@@ -1,7 +1,5 @@
 """Decompresses the payload of a Send, without allocating more than the size that it declares."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Callable
 

@@ -4,8 +4,6 @@ Values, keys, properties and event times become columns. Everything else goes in
 done column by column, and a column that no message uses costs nothing per message.
 """
 
-from __future__ import annotations
-
 import base64
 import struct
 from array import array

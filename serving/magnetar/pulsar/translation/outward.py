@@ -1,7 +1,5 @@
 """Turns a stored batch of any protocol into the content of deliveries. `inward.py` is the other direction."""
 
-from __future__ import annotations
-
 import base64
 import struct
 from collections.abc import Sequence

@@ -40,8 +40,6 @@ consumer receives exactly what it would receive batch by batch.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_right, insort
 from collections.abc import Callable, Iterable, Sequence

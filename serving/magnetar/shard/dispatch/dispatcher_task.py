@@ -4,8 +4,6 @@ The task runs while consumers are attached. Failed reads are retried with expone
 read is in progress, the dispatcher drops the result of that read.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 

@@ -7,8 +7,6 @@ A protocol that sends only the selected messages refunds the bytes that it saves
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from typing import Protocol
 
 CREDIT_MESSAGES_MAX = (1 << 31) - 1

@@ -6,8 +6,6 @@ the gate cannot earn tokens by itself. It asks for them when a consumer is ready
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 

@@ -39,8 +39,6 @@ are waiting or their slot is draining.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 

@@ -14,8 +14,6 @@ so it outlasts the gateway and the shard's owner. To the dispatcher, a leased me
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum

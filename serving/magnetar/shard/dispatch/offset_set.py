@@ -7,8 +7,6 @@ set and not on their span.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Iterable, Iterator
 from itertools import compress

@@ -1,7 +1,5 @@
 """Counts, delays and redelivers the messages that consumers nack, release, lease, or hold when they disconnect."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

@@ -6,8 +6,6 @@ incrementally rather than computed for each pass.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from heapq import heapify, heappop, heappush
 from math import inf
 

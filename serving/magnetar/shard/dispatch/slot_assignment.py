@@ -5,8 +5,6 @@ A slot is the 16-bit hash of a message key.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Iterable
 from heapq import heapify, heapreplace

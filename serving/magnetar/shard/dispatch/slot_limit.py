@@ -8,8 +8,6 @@ program that collects many messages before it acknowledges any would otherwise w
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 from magnetar.shard.dispatch.offset_set import OffsetSet, indices

@@ -8,8 +8,6 @@ one. The primary confirms such a report once its own consumers have acknowledged
 the exception (`cancellations.py`).
 """
 
-from __future__ import annotations
-
 from magnetar.managed_log.cursors.cursor import Cursor
 from magnetar.runtime.shielding import shield
 from magnetar.shard.geo.ack_report import Report, ranges_of, unacknowledged

@@ -15,8 +15,6 @@ A standby can have unreported acknowledgements from its time as the primary. It 
 only checks its reports. `cancellations.py` describes the exception.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Iterator, Mapping

@@ -12,8 +12,6 @@ other acknowledgements, these are *final*, whichever cluster made them and in wh
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from magnetar.managed_log.cursors.cursor import Cursor

@@ -12,8 +12,6 @@
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Container, Iterator, Sequence
 

@@ -4,8 +4,6 @@ Pieces that are queued in the log count as stored, because a request may be repe
 flight. A response therefore has to wait until everything that was queued before it is durable.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 

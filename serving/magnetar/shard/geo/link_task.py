@@ -11,8 +11,6 @@ duplicates with one position for each slot (`producers/frontier.py`), and why a 
 from a former owner of the shard.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Iterator, Sequence

@@ -11,8 +11,6 @@ without reading the slots of single messages. Only a bound that covers a part of
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import compress
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Reads batch headers into a shard's `OriginIndex`, to build reports and to find the messages that a report names."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """What the links of one namespace share on a broker: the availability of the peer, and the limits on sending."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator, Callable

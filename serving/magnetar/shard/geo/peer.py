@@ -1,7 +1,5 @@
 """Calls from a broker to the brokers of another cluster."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Protocol, TypeAlias, TypeVar

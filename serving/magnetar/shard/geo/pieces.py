@@ -7,8 +7,6 @@ to have the batch. A batch that lies within the range keeps its body. Any other 
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence

@@ -5,8 +5,6 @@ owner reads the record from the metadata store after it has fenced the previous 
 producers for a switch, no later owner of the shard accepts one until the record changes again.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 from typing import Protocol

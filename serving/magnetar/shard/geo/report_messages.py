@@ -1,7 +1,5 @@
 """Converts reports to and from their protobuf messages."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import accumulate, pairwise
 

@@ -12,8 +12,6 @@ in whichever order the stamps reach the peer. After a crash, the stored count is
 Each stamp is a write to both metadata stores, so calls share stamps.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections import defaultdict

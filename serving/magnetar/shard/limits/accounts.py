@@ -9,8 +9,6 @@ the client:
 - A delivery waits until the token buckets have earned enough tokens for it (`pacer.py`).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Iterator

@@ -6,8 +6,6 @@ may therefore have only SHARE_BYTES in the queue, and its further batches wait i
 alone on the broker may use the whole queue.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import deque

@@ -12,8 +12,6 @@ reading the stream, because the client's producers in other namespaces may share
    could exceed the rate by opening a producer for each batch and never waiting for the response.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import deque

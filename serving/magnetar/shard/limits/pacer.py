@@ -3,8 +3,6 @@
 A delivery is sent only after the token buckets have earned its tokens, so a backlog cannot be sent in one burst.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable

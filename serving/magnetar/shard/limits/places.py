@@ -6,8 +6,6 @@ the limit needs no messages between brokers, and holds while some of them are un
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 CONCURRENCY_MAX = 100_000

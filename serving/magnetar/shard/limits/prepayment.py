@@ -9,8 +9,6 @@ whatever the rate. A large batch therefore waits for two things:
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from magnetar.shard.limits.accounts import Throttle

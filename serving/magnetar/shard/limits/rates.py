@@ -8,8 +8,6 @@ rate also applies to clients that are waiting.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 

@@ -9,8 +9,6 @@ the waiting shard that was served least recently, so a shard does not lose its t
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Hashable
 

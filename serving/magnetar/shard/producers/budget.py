@@ -1,7 +1,5 @@
 """A limit on the bytes of batches that have been accepted but not yet stored."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

@@ -28,8 +28,6 @@ Rules:
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass

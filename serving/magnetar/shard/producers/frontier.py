@@ -13,8 +13,6 @@ below the frontier has been stored, whichever shards sent and stored it.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator
 from enum import Enum

@@ -10,8 +10,6 @@
    and a child `awaits_parents` until it has fetched those of its slots (`broker_api/idempotency.py`).
 """
 
-from __future__ import annotations
-
 import sys
 from array import array
 from bisect import bisect_left

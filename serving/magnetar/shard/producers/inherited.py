@@ -14,8 +14,6 @@ is the 16-bit hash of a message key.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 

@@ -7,8 +7,6 @@ producers spread them across all shards.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import pairwise
 from typing import NamedTuple

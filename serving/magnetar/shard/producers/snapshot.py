@@ -3,8 +3,6 @@
 The producer table (`dedup.py`) holds the sequence numbers with which a shard detects duplicate batches.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 
 from google.protobuf.message import DecodeError

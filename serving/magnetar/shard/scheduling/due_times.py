@@ -4,8 +4,6 @@ Pulsar's producers delay a message in its own topic, with the extension DELIVER_
 the old messages of a topic that they use are read once before they are dropped.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from magnetar.managed_log.log import ManagedLog

@@ -9,8 +9,6 @@ are reported by the positions in their headers. Without such a report, the peer 
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from pyroaring import BitMap64

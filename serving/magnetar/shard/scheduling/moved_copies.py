@@ -8,8 +8,6 @@ the new primary, and a cancellation of the original has to remove the copy too.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Iterable
 from hashlib import blake2b

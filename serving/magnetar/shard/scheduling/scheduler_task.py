@@ -11,8 +11,6 @@ messages only when its ancestors have published everything that is due by then.
 If the topic is replicated, both clusters have the scheduled messages, but only the primary publishes them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress

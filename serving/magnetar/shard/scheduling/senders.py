@@ -5,8 +5,6 @@ Message ids are easy to guess, so knowing an id proves nothing.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from hashlib import sha256
 
 from magnetar.node.authorization import ANONYMOUS

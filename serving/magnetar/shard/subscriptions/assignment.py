@@ -20,8 +20,6 @@ only after the set of consumers has been stable:
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Collection, Mapping, Sequence
 from functools import lru_cache

@@ -15,8 +15,6 @@ A restricted consumer (see `dispatcher.py`) that has stopped before a message re
 receive that message. From then on, the shard prefers such consumers.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from typing import Protocol

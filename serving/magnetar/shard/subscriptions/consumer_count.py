@@ -9,8 +9,6 @@ earlier than necessary, as if their consumer had missed the grace period. None i
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 UNKNOWN = 0

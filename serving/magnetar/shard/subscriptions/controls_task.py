@@ -10,8 +10,6 @@ A subscription that is neither paused nor limited has no gate and no task. Other
    because other shards may still reach the bucket and take all its tokens.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

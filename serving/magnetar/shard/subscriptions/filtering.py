@@ -12,8 +12,6 @@ A `FormerFilter` acknowledges nothing. It keeps messages from a consumer that na
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import re
 import struct
 from collections.abc import Callable, Iterable

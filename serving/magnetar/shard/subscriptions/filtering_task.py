@@ -5,8 +5,6 @@ nothing reads no batches, and would hold up retention and splits with messages t
 therefore advances each filtered subscription to its first matching message.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import suppress

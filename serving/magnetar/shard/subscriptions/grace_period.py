@@ -11,8 +11,6 @@ The period is only a limit. A queue ends it as soon as one of these is true:
 - Every message that the former owner may have delivered is acknowledged, or held by a consumer that has returned.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 from contextlib import suppress

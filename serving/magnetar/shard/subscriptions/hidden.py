@@ -4,8 +4,6 @@ A hidden subscription has an ordinary record, so it gets a cursor in every shard
 Its name begins with `~`, which no client can use. It appears in no listing, and it never expires.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from magnetar.catalog.topics import TopicCatalog

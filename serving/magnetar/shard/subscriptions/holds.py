@@ -7,8 +7,6 @@ messages has a *conflict*, and its client aborts it.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from magnetar.managed_log.cursors.cursor import AckBeyondEnd, Cursor, InvalidAck, joined

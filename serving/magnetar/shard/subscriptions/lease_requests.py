@@ -1,7 +1,5 @@
 """Validates the lease requests of the Consume stream."""
 
-from __future__ import annotations
-
 from magnetar.managed_log.cursors.lease_table import LEASE_ID_END
 from magnetar.managed_log.cursors.redeliveries import DELAY_MAX_US
 from magnetar.node.rpc import invalid_argument

@@ -23,8 +23,6 @@ A set of slots is represented as an integer, with bit i for slot i.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import lru_cache
 from typing import NamedTuple, Protocol

@@ -16,8 +16,6 @@ progress in `Drained` records. The task runs while consumers are attached, and f
 5. An ancestor whose state is unknown blocks the shard, so key order does not depend on the metadata store responding.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Hashable, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """A queue subscription on one shard: its consumers share the messages, and acknowledge or nack them individually."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress

@@ -4,8 +4,6 @@ Such a subscription has no consumers at the standby or during a switch. Its curs
 acknowledgements are never withdrawn at the standby.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from magnetar.catalog.geo_roles import consumer_refusal

@@ -9,8 +9,6 @@ before they deliver messages.
    costs few writes, and there is no write per message.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from enum import Enum

@@ -1,7 +1,5 @@
 """Moves the cursors of a shard's subscriptions on behalf of operators and consumers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable

@@ -8,8 +8,6 @@ the metadata store.
    consumed it. The shards created by the split or merge wait for that record. The rules are in `lineage.py`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress

@@ -1,7 +1,5 @@
 """Finds the offset at which a subscription begins in a shard, when it is created or moved as a whole."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 from magnetar.catalog.errors import RETRY_AFTER_MS

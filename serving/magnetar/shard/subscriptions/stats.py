@@ -1,7 +1,5 @@
 """The current state of a subscription in one shard: its consumers, and why nothing is being delivered."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Protocol

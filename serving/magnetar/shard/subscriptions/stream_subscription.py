@@ -1,7 +1,5 @@
 """A stream subscription on one shard: one active consumer receives every message in order, and the others stand by."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 

@@ -9,8 +9,6 @@ This module contains the code that both types of subscription share. See `stream
 `queue_subscription.py`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from abc import ABC, abstractmethod

@@ -1,7 +1,5 @@
 """A backlog quota counts only the messages that a subscription has not acknowledged."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 

@@ -1,7 +1,5 @@
 """When a subscription without a consumer is deleted."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from magnetar.catalog.layout import new_topic

@@ -6,8 +6,6 @@ The store *borrows* the ballast only for such work, or the program that has fill
 The file has no name. It thus appears in no backup, and a process that ends leaves the space to the next start.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

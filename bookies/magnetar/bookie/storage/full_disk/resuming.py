@@ -11,8 +11,6 @@ log or in the tables, and the record of the failed group is incomplete. The stor
 3. The database must end with the last confirmed group. Otherwise the store has failed for good.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence

@@ -15,8 +15,6 @@ replayed after a crash, the resulting table would overlap all others, and its co
 A third family gets whole tables of copied entries (see `tables.py`). It is never active.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress

@@ -11,8 +11,6 @@ one extent without garbage. An extent is rewritten for one of these reasons:
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from operator import itemgetter

@@ -9,8 +9,6 @@ garbage. If the ledger is copied back earlier, the group with its first new entr
 in newer generations, so removing the garbage never affects them, even if it spans the gaps between runs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import islice
 from typing import Any

@@ -23,8 +23,6 @@ The column family `runs` holds the index:
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from typing import NamedTuple

@@ -13,8 +13,6 @@ that compaction fails, for example because of a damaged table, the store is ther
 are *stuck*: they are not rewritten until the store is next opened.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from itertools import chain, islice

@@ -6,8 +6,6 @@ copy becomes garbage. One seek therefore finds an entry, however many runs its l
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass

@@ -10,8 +10,6 @@ No entry is visible before step 3. After a crash between steps 2 and 3, the tabl
 after the restart records it as garbage. Only one table is added at a time, so orphans follow all indexed tables.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from contextlib import suppress

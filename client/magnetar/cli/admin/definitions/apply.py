@@ -1,7 +1,5 @@
 """`magnetar apply`: makes a cluster match a file, after showing the differences."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """`magnetar export`: prints the file that `magnetar apply` takes."""
 
-from __future__ import annotations
-
 import enum
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """Shows the progress of work whose total becomes known while it runs."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """`magnetar subscriptions peek`, `locate` and `skip`: inspect and skip the backlog of a subscription."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Mapping, Sequence
 from datetime import datetime

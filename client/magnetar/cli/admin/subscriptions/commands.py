@@ -1,7 +1,5 @@
 """`magnetar subscriptions`: durable positions in topics."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Annotated, cast

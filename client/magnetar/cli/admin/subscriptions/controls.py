@@ -1,7 +1,5 @@
 """`magnetar subscriptions pause`, `resume` and `limit`: stop or limit the deliveries to all consumers."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 from shlex import quote
 from typing import TYPE_CHECKING, Annotated

@@ -1,7 +1,5 @@
 """`magnetar topics erasure`, and the option `--erase` of `topics delete`."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Annotated
 
 import typer

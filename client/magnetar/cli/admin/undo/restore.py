@@ -1,7 +1,5 @@
 """`magnetar topics restore`, `topics cancel-restore` and `cluster undo-window`."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

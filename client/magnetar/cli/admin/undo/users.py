@@ -1,7 +1,5 @@
 """Finds the clients and pipelines that the deletion of a topic affects."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """The methods of `client.admin.definitions`."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable, Mapping

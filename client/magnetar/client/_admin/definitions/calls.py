@@ -1,7 +1,5 @@
 """What planning, applying and exporting need of the admin API, and how they make many calls."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """The contents of a definitions file, and every check of them that needs no cluster."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable, Collection, Iterator, Mapping

@@ -1,7 +1,5 @@
 """Decides whether a change can drop messages. `magnetar apply`, the other commands and the console share the rules."""
 
-from __future__ import annotations
-
 import math
 from contextlib import suppress
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Reads the definitions of a cluster."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress

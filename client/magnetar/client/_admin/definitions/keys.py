@@ -1,7 +1,5 @@
 """The policy keys of a definitions file, and how a file writes each kind of value in `runtime/policies.py`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from datetime import timedelta

@@ -3,8 +3,6 @@
 A missing key keeps the subscription's limit, as it keeps its filter. A pause is never part of a file.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Compares definitions with a cluster, and has the brokers check each change in a dry run. It changes nothing."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections import defaultdict

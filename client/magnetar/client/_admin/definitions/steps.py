@@ -14,8 +14,6 @@ Each effective policy thus goes from its old state to its new state in one call.
 an interrupted run has left, like other values that the file does not have.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Mapping
 from dataclasses import dataclass, field

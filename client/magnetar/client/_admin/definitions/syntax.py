@@ -1,7 +1,5 @@
 """Reads and writes the text of a definitions file, which is TOML. Programs can also supply JSON."""
 
-from __future__ import annotations
-
 import json
 import re
 import tomllib

@@ -3,8 +3,6 @@
 In the text of a check, {here} is the cluster in which the query looks, and {there} is the other one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ A shard deletes its oldest messages first, and stores the messages of an origin 
 positions. A message that follows one that the shard still has was therefore not deleted from that shard.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Iterable

@@ -7,8 +7,6 @@ A message is identified by its partition, origin, slot and position. In each que
 `:side`, and `b` is its counterpart in the other cluster.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 import threading

@@ -1,7 +1,5 @@
 """Compares the schemas and all topics of a namespace, one topic at a time."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 

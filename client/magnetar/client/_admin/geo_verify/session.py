@@ -1,7 +1,5 @@
 """What all parts of one comparison share: the calls to both clusters, the limits and the findings."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable

@@ -13,8 +13,6 @@ state, so anything that the claim covers must be found there:
 5. Check that the roles and the topics are still the same.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from functools import partial
 from itertools import pairwise

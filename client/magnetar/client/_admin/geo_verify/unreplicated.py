@@ -3,8 +3,6 @@
 The cluster's contents are listed before the comparison. Otherwise anything created meanwhile would seem left out.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Collection, Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """The part of `client.admin.topics` that restores and erases topics."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable, Iterable, Mapping

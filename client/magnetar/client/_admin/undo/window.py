@@ -1,7 +1,5 @@
 """How far back the topics of a cluster can be restored."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from magnetar.client._compat import keep_compatible

@@ -1,7 +1,5 @@
 """What the management commands share: their log, and errors without a traceback."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from contextlib import contextmanager

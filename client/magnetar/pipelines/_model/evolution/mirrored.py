@@ -3,8 +3,6 @@
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 TABLE = "table"
 """The `sourceType` of a schema that is the definition of a table. It replaces all earlier versions."""
 

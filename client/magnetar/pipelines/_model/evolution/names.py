@@ -1,7 +1,5 @@
 """Matches fields to columns across the versions of a schema. This module must work without pyarrow."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Any
 

@@ -7,8 +7,6 @@ needs the new one.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from decimal import Decimal

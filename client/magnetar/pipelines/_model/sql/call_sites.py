@@ -1,7 +1,5 @@
 """Records where a program registers a function, so that a later start can tell which statements were edited."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from types import FrameType
 from typing import Any, NamedTuple

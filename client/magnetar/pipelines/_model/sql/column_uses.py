@@ -3,8 +3,6 @@
 Pure: DuckDB only parses the query and does not run it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Any
 

@@ -5,8 +5,6 @@ The original type of such a column is `enum`, its name, and its labels in their 
 Pure: DuckDB only parses and prints SQL, and runs none of it.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping

@@ -3,8 +3,6 @@
 Pure: DuckDB only parses and prints SQL, and runs none of it.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any

@@ -7,8 +7,6 @@ result of an explicit cast or of `->>` is an ordinary value, and is not followed
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence

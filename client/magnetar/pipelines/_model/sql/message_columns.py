@@ -6,8 +6,6 @@ it like any field. A program has to ask for it, because the payloads of some top
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress

@@ -6,8 +6,6 @@ without its padding shows whether the results differ.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 

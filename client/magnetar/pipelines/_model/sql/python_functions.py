@@ -4,8 +4,6 @@ The arguments are not cast to the types of the function's annotations, and a ret
 DuckDB's own conversions would round a float that is returned for an integer.
 """
 
-from __future__ import annotations
-
 import inspect
 import re
 import typing

@@ -13,8 +13,6 @@ they are when it arrives. Every other join of topics is *two-sided*, and reacts 
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Any
 

@@ -6,8 +6,6 @@ can: the JSON text of a tab followed by `imeout` contains `timeout`. `RequiredTe
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import re
 
 _LIKE = re.compile(r"!?~~\*?")

@@ -6,8 +6,6 @@ keeps its results up to date like any other query of tables.
 Pure: DuckDB only parses and prints SQL, and runs none of it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 from magnetar.client.errors import InvalidArgument

@@ -5,8 +5,6 @@ A query that groups by these bounds is an ordinary running query, so a late row 
 Pure: DuckDB only parses and prints SQL, and runs none of it.
 """
 
-from __future__ import annotations
-
 import re
 
 from magnetar.client.errors import InvalidArgument

@@ -3,8 +3,6 @@
 Pure: DuckDB only parses and prints SQL, and runs none of it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from magnetar.pipelines._model.plan import query_text, syntax_tree, tables_in

@@ -8,8 +8,6 @@
 4. Delete the former results, and publish the new ones (`_state/former_results.py`). The next start resumes this step.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Collection
 from typing import TYPE_CHECKING

@@ -5,8 +5,6 @@ A query that handles each row by itself keeps no list of its keys, because such 
 Pure: DuckDB only parses and prints SQL, and runs none of it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from dataclasses import replace
 

@@ -9,8 +9,6 @@ Version 0.4.0 left out time zones, arrays, mapping proxies, slots and private cl
 values, the second digest has a further word that covers them, so that its first word still matches older records.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import dis
 import inspect

@@ -13,8 +13,6 @@ Some edits may not change any result: another cast, or another value of a consta
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field

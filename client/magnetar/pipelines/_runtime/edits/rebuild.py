@@ -9,8 +9,6 @@ Nothing is committed or published meanwhile. If a query fails or the process end
 4. Call the functions.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Tells the author of a new step if retention will keep the step from being rebuilt later."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Reads the stored rows of input topics for a rebuild, without moving the pipeline's subscriptions."""
 
-from __future__ import annotations
-
 import sys
 from bisect import bisect_left
 from collections.abc import AsyncGenerator, Mapping

@@ -1,7 +1,5 @@
 """Collects the facts about an edit, and plans the next start. It changes neither the state nor the cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Collection, Mapping

@@ -7,8 +7,6 @@ The search starts at the statements that register the function. It adds each sta
 the statements so far read, and follows imports into the program's other modules.
 """
 
-from __future__ import annotations
-
 import ast
 import linecache
 import sys

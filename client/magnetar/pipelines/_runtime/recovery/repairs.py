@@ -1,7 +1,5 @@
 """Keeps the count of missing rows, and says how the results become right again once those rows have returned."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Mapping, Sequence
 

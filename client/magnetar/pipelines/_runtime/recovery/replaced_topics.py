@@ -11,8 +11,6 @@ Such a topic has only new shards, in which the pipeline has no position.
   ones, and no row can be repeated.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
 from contextlib import suppress

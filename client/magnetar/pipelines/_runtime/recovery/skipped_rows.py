@@ -13,8 +13,6 @@ them when the topic deletes them, so the positions move past them without waitin
 cause counts as a loss.
 """
 
-from __future__ import annotations
-
 import json
 from bisect import bisect_right
 from collections import Counter

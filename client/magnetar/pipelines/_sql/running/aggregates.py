@@ -6,8 +6,6 @@ the query. The names are stored in the state, so they must not depend on anythin
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from typing import Literal
 
 from magnetar.pipelines._model.sql.running_forms import unsupported

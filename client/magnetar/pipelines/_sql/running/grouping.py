@@ -13,8 +13,6 @@ remove its contribution to its group:
 For an aggregate with DISTINCT, a row counts only if it is the first row, or the last remaining row, with its value.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Mapping, Sequence
 from fractions import Fraction

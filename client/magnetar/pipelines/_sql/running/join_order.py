@@ -6,8 +6,6 @@ query depends on the order of its joins. For the same reason, the order depends 
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from magnetar.pipelines._model.sql.running_forms import RunningForms, is_single_row

@@ -7,8 +7,6 @@ The id of an output row is the pair of the ids of its two rows. A row of an oute
 in place of the partner's.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain

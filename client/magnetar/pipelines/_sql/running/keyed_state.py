@@ -6,8 +6,6 @@ spaces that are named `running/<step>/<operator> <purpose>`.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 

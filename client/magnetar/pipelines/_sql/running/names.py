@@ -4,8 +4,6 @@ Afterwards every table has an alias, every column reference starts with such an 
 and the query has no `*`, no USING, no LIMIT, no DISTINCT ON and no reference to the alias of a result column.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 from typing import Any
 

@@ -8,8 +8,6 @@ The list can always be derived from the rows. It is built again, one partition a
 sort keys came from other types or another version of DuckDB.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from hashlib import blake2b

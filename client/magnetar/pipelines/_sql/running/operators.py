@@ -6,8 +6,6 @@ rows, because the receiving operator has already stored the data that it needs f
 withdrawn even if computing it again would give a different value.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence

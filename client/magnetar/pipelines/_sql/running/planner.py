@@ -17,8 +17,6 @@ Operators are numbered in the order in which they are planned. Their state is st
 of that order is a change of the stored format.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from itertools import count
 from typing import Any, NamedTuple

@@ -8,8 +8,6 @@ under the key of the list, and also has the list's `order`, which tells how its 
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import json
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Iterator

@@ -5,8 +5,6 @@ the query fails, the changes to the state are undone, and the rows are split in 
 found.
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

@@ -8,8 +8,6 @@ A key is a JSON array. Values that SQL considers equal have the same text in a k
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Mapping
 from typing import Any, TypeAlias

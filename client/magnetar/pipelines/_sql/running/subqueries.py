@@ -13,8 +13,6 @@ and then grouped by those.
 The stored state of a query depends on the order of the joins and on the names of their columns.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 

@@ -6,8 +6,6 @@ of a running query has the key of those results.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from contextlib import suppress

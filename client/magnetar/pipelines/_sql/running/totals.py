@@ -5,8 +5,6 @@ functions are computed again for that *tail*. They continue from the totals of t
 arrives in order therefore has a tail of one row.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from itertools import islice
 

@@ -6,8 +6,6 @@ each payload. A result that has not changed is not published again, and a key th
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from datetime import datetime

@@ -1,7 +1,5 @@
 """Admin handlers that pause a subscription, resume it, and limit its rate and concurrency."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container
 from contextlib import suppress
 from dataclasses import replace

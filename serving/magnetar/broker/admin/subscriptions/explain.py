@@ -3,8 +3,6 @@
 `shard/subscriptions/explain.py` derives the explanation from the reports of the shard owners.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 

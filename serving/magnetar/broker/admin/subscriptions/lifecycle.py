@@ -1,7 +1,5 @@
 """Administration of subscriptions: create, list, describe, seek, replace the filter and delete."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable, Container, Sequence
 from copy import copy

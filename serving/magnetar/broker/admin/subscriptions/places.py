@@ -1,7 +1,5 @@
 """Refuses a split or merge that would leave a shard without a place under a queue's concurrency limit."""
 
-from __future__ import annotations
-
 from itertools import compress
 
 from magnetar.broker.stats.shard_owners import ShardOwners

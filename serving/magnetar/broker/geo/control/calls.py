@@ -1,7 +1,5 @@
 """Makes the calls of this package to a peer, and explains their errors to operators."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Counts the messages that a topic retains."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from magnetar.broker.geo.control.parts import ControlParts

@@ -7,8 +7,6 @@ Each cluster changes only its own records, so a late call cannot bring back an o
 so they are sent directly, before their messages.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Asks the owners of shards to take the steps of a switch (`switching.py`), and takes them as an owner."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple

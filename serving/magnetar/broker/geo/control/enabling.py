@@ -6,8 +6,6 @@
 3. It copies the definitions itself, so that the peer normally has all topics when the call returns.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from magnetar.broker.geo import terms

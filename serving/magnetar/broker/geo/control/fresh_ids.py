@@ -8,8 +8,6 @@ A schedule topic with plain ids (see `shard/geo/identity.py`) is treated alike. 
 id, and `cancel` cannot notice that an id is ambiguous while the peer's message is unsent.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

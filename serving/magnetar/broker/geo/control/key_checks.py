@@ -1,7 +1,5 @@
 """Runs the comparisons of `lost_keys.py` in the background, because they can take longer than a call or a switch."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Sequence

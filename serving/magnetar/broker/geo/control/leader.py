@@ -4,8 +4,6 @@ The election only avoids duplicate work. Every step is a compare-and-set that an
 both believe they are elected do no harm. A cluster that has never replicated a namespace holds no election.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import AsyncExitStack, contextmanager, suppress

@@ -11,8 +11,6 @@ The standby's retention may have deleted such values before compaction was turne
 The result holds until the standby deletes more or a copy is replaced. A *fingerprint* is a digest of these facts.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from hashlib import blake2b

@@ -14,8 +14,6 @@ A snapshot may have the newest marker and still lack what was sent afterwards. A
 stamp (`shard/geo/stamps.py`), and fails like an unknown marker if the peer has received a later stamp.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from contextlib import suppress

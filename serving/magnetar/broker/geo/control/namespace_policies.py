@@ -5,8 +5,6 @@ new primary. The standby therefore takes over which subscriptions are replicated
 standby's own topics, whose messages a copied retention could delete, so operators only get a warning about those.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from magnetar.broker.geo.control.calls import call_peer

@@ -1,7 +1,5 @@
 """Admin handlers that change a replicated namespace and also work while the peer is unavailable."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The components of a broker that the modules of this package use."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Admin handlers that add, remove and list the other clusters."""
 
-from __future__ import annotations
-
 from pathlib import PurePosixPath
 
 from magnetar.broker.geo.control.calls import PeerFailed, refusing_without_peer, shown

@@ -5,8 +5,6 @@ that the primary still retains, and copies the replicated subscriptions again. A
 cancellations, because the primary would otherwise publish the cancelled messages.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from magnetar.broker.geo.callers import check_chosen

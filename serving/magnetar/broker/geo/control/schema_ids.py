@@ -7,8 +7,6 @@ Each cluster takes new ids only from its own residue class modulo 16. Two cluste
 different schemas while they are disconnected.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import AsyncIterator, Mapping, Sequence, Set

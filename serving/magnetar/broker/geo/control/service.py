@@ -1,7 +1,5 @@
 """Assembles the components of this package. `definitions.py` and `leader.py` say how they work together."""
 
-from __future__ import annotations
-
 from magnetar.broker.geo.control.definitions import Definitions
 from magnetar.broker.geo.control.draining import Draining
 from magnetar.broker.geo.control.enabling import Enabling

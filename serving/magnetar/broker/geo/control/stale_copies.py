@@ -7,8 +7,6 @@ because each has both records.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from magnetar.catalog.geo_records import namespace_of
 from magnetar.metadata.model.records import LinkState, TopicRecord
 

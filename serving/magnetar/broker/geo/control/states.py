@@ -1,7 +1,5 @@
 """Tells the peer a namespace's term, generation and mode, and adopts the peer's if they are newer (`terms.py`)."""
 
-from __future__ import annotations
-
 from typing import cast
 
 from magnetar.broker.geo import terms

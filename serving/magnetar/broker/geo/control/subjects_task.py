@@ -4,8 +4,6 @@ Each cluster changes only its own copies, with a compare-and-set on what it read
 response can therefore not undo a newer change.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace

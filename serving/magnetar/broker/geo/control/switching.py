@@ -15,8 +15,6 @@ If the deadline passes before step 5, the phase becomes ACTIVE again. Both write
 the same switch, so only one of them takes effect.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress

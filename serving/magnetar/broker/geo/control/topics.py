@@ -13,8 +13,6 @@ A returned record that is WAITING or PAIRED but has no `link_id` needs a new lin
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, fields, replace
 

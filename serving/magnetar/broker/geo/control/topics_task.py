@@ -4,8 +4,6 @@ No request carries a definition. A cluster reads its own record, then asks the p
 compare-and-set. A late or repeated call can therefore not bring back an older definition.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """Computes digests of stored messages that do not depend on how the messages are batched or compressed."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Sequence
 from hashlib import blake2b

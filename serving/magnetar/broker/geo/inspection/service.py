@@ -4,8 +4,6 @@ The client compares the copies. Brokers keep nothing between queries, so a compa
 learns only about topics that are replicated to it.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 from magnetar.broker.geo.control.calls import LONG_CALL_S, PeerFailed

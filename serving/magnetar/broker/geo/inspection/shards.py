@@ -4,8 +4,6 @@ Messages that Kafka's DeleteRecords has only marked for deletion count as stored
 subscriptions still receive them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from itertools import chain
 

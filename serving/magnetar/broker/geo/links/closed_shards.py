@@ -7,8 +7,6 @@
    This covers restarts, failed brokers, and idle topics whose replication has just begun.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 from typing import NamedTuple

@@ -4,8 +4,6 @@ Each cluster would append the other's value after its own, so the two would end 
 no order, and the topic is stopped until an operator chooses a copy. Changes to different keys are merged.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The metrics of a broker's links, with one time series for each replicated namespace."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from prometheus_client import CollectorRegistry, Counter, Gauge

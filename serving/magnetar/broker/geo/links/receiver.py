@@ -1,7 +1,5 @@
 """Handles the calls with which the peer copies messages to this cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Starts and stops the links of this broker's shards, and tells them about changes. `shard/geo/link_task.py` sends."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Iterable

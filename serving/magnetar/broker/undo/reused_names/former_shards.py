@@ -1,7 +1,5 @@
 """Tells a client that keeps its own positions, such as a pipeline, what became of the shards of a deleted topic."""
 
-from __future__ import annotations
-
 from collections.abc import Set
 from contextlib import suppress
 

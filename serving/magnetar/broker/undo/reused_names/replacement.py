@@ -9,8 +9,6 @@
 Every step can be repeated. If the restore is cancelled, both topics are deleted, and the same request restores them.
 """
 
-from __future__ import annotations
-
 from copy import copy
 from dataclasses import replace
 

@@ -6,8 +6,6 @@ stored state, so a new coordinator reaches the same result for a stable group.
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping

@@ -3,8 +3,6 @@
 `groups/codec.py` defines the keys.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from magnetar.kafka.groups.consumer_protocol import CONSUMER

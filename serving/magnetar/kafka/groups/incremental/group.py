@@ -16,8 +16,6 @@
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 
 from magnetar.kafka.groups.consumer_protocol import CONSUMER, encode_assignment, encode_subscription

@@ -10,8 +10,6 @@ compile if the pattern ignores case, and a pattern can have thousands of classes
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 

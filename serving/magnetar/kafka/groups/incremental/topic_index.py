@@ -4,8 +4,6 @@ The namespace's topics are listed when the first member needs them, and are then
 Each pattern is compared with each topic name only once.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import OrderedDict

@@ -13,8 +13,6 @@ The size of a backlog is partly an estimate (`backlog_size.py`). If a backlog ma
 reads the estimated parts from the log to learn their exact size.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

@@ -8,8 +8,6 @@ backlog quota drops messages only on the basis of exact sizes. Aborted messages 
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from itertools import accumulate, chain, pairwise
 from typing import NamedTuple

@@ -5,8 +5,6 @@ the original publish time. Copies arrive roughly in the order of these times, so
 that has not expired, and reads each entry about once.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from pyroaring import BitMap64

@@ -15,8 +15,6 @@
 Pure: this module does no I/O.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from magnetar.metadata.model.records import ShardState, SubscriptionRecord, TopicRecord

@@ -1,7 +1,5 @@
 """Records when subscriptions are used, and deletes subscriptions that stay unused. The rules are in `expiry.py`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from dataclasses import replace

@@ -13,8 +13,6 @@ In a replicated topic, three rules keep the two copies equal:
 3. The age of a message counts from the time at which it was first published (`copied_ages.py`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Mapping, Sequence

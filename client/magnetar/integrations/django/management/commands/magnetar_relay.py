@@ -1,7 +1,5 @@
 """`manage.py magnetar_relay`: publishes the outbox of one of the project's databases."""
 
-from __future__ import annotations
-
 from argparse import ArgumentParser
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`manage.py magnetar_repair`: frees the rows of an outbox whose schema their topic refuses."""
 
-from __future__ import annotations
-
 from argparse import ArgumentParser
 from typing import Any
 

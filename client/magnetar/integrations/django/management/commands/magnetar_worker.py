@@ -1,7 +1,5 @@
 """`manage.py magnetar_worker`: runs the project's workers and tasks."""
 
-from __future__ import annotations
-
 from argparse import ArgumentParser
 from typing import Any
 
