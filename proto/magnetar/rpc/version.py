@@ -6,7 +6,7 @@ registration take it from this module, and the changelog lists it.
 Pure: this module does no I/O.
 """
 
-VERSION = "0.6.0"
+VERSION = "0.7.0.dev0"
 
 
 def too_old(caller: str, theirs: tuple[int, int], server: str, ours: tuple[int, int]) -> str:

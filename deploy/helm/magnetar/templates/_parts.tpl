@@ -7,7 +7,7 @@ console, operator. */}}
 {{- end }}
 
 {{- define "magnetar.image" -}}
-{{- $message := "image.repository is empty: build the image with `docker build --file deploy/Dockerfile --tag REGISTRY/magnetar:0.6.0 .` in a checkout, push it, and set image.repository=REGISTRY/magnetar" }}
+{{- $message := "image.repository is empty: build the image with `docker build --file deploy/Dockerfile --tag REGISTRY/magnetar:0.7.0 .` in a checkout, push it, and set image.repository=REGISTRY/magnetar" }}
 {{- printf "%s:%s" (required $message .Values.image.repository) (.Values.image.tag | default .Chart.AppVersion) }}
 {{- end }}
 
