@@ -184,6 +184,9 @@ CORDONS = "cordons"
 SUBSCRIPTION_CONTROLS = "subscription-controls"
 """A subscription can be paused, and limited in rate and concurrency."""
 
+SAFE_DEFAULTS = "safe-defaults"
+"""Brokers and bookies apply the defaults of version 0.7.0, and store the fields that those need."""
+
 FEATURE_LEVELS = {
     ELASTIC: 2,
     LOSSES: 2,
@@ -241,6 +244,7 @@ FEATURE_LEVELS = {
     MERGED_RESTORES: 12,
     CORDONS: 12,
     SUBSCRIPTION_CONTROLS: 12,
+    SAFE_DEFAULTS: 13,
 }
 """The minimum feature level of each feature."""
 
@@ -257,6 +261,7 @@ BOOKIE_FEATURES = (
     ADDED_COPIES,
     MERGED_RESTORES,
     CORDONS,
+    SAFE_DEFAULTS,
 )
 """The features that bookies must support, too.
 
