@@ -2,7 +2,6 @@
 
 import inspect
 import os
-import pickle
 import re
 import subprocess
 import sys
@@ -75,19 +74,6 @@ def test_everything_public_is_exported(module: ModuleType) -> None:
         assert own <= set(module.__all__)
 
 
-def test_results_that_0_1_0_pickled_can_be_read() -> None:
-    """A pickle names the module that defined a class."""
-    for module, results in (
-        ("message", "MessageId"),
-        ("admin", "BookieDescription ClusterHealth LedgerDescription SegmentDescription ShardDescription"),
-        ("rebalancing", "BookieShare BookieTraffic BrokerBalance BrokerTraffic LedgerVerification RebalanceMove"),
-        ("rebalancing", "RebalanceOperation RebalancePlan RebalanceVerification"),
-    ):
-        for name in results.split():
-            pickled = f"cmagnetar.client.{module}\n{name}\n.".encode()
-            assert pickle.loads(pickled) is getattr(magnetar.client, name)
-
-
 def in_a_new_process(program: str) -> list[str]:
     return subprocess.check_output([sys.executable, "-c", program], text=True, timeout=60).split()
 
@@ -106,24 +92,6 @@ print(*sys.modules)
         "magnetar.client._admin.periodic",
     }
     assert sum(name.startswith("magnetar") for name in modules) < 190
-
-
-@pytest.mark.process
-def test_lazily_imported_modules_keep_their_old_paths() -> None:
-    assert in_a_new_process("""
-import pickle, magnetar.client
-from magnetar.client.causes import Cause
-assert Cause is magnetar.client._admin.causes.Cause and magnetar.client.causes is magnetar.client._admin.causes
-print(pickle.loads(b"cmagnetar.client.peeked\\nPeekedMessage\\n.").__module__)
-print(magnetar.client.policies.PolicyDescription.__module__, magnetar.client.admin.Admin.__name__)
-print("GeoStatus" in dir(magnetar.client), hasattr(magnetar.client, "Missing"))
-""") == ["magnetar.client.peeked", "magnetar.client.policies", "Admin", "True", "False"]
-
-
-def test_every_exported_result_can_gain_fields() -> None:
-    for name in magnetar.client.__all__:
-        restore = getattr(getattr(magnetar.client, name), "__setstate__", None)
-        assert getattr(restore, "__module__", "") != "dataclasses", f"the module of {name} must call keep_compatible"
 
 
 def test_the_tree_of_errors_is_drawn_and_complete() -> None:
@@ -197,8 +165,3 @@ asyncio.run(main())
 
 def arguments(function: Any) -> list[tuple[str, Any, Any]]:
     return [(p.name, p.kind, p.default) for p in inspect.signature(function).parameters.values()]
-
-
-@pytest.mark.parametrize("name", ["Receipt", "ShardPosition", "Position", "Start", "Compression", "Where"])
-def test_the_blocking_client_still_has_the_names_of_its_annotations(name):
-    assert hasattr(magnetar.client.sync, name)

@@ -127,13 +127,12 @@ async def test_a_sequence_may_follow_unnumbered_messages_unless_it_could_be_a_du
             await producer.send(b"lower", sequence=5)
 
 
-async def test_a_reader_without_a_stop_still_creates_its_topic(client):
+async def test_a_reader_without_a_stop_creates_its_topic(client):
     with pytest.raises(TopicNotFound):
         await client.reader("later", create=False).__aenter__()
-    with pytest.warns(DeprecationWarning, match="create=True"):  # noqa: PT031
-        async with client.reader("later") as reader, client.producer("later", create=False) as producer:
-            await producer.send(b"1")
-            assert (await reader.receive(10)).payload == b"1"
+    async with client.reader("later") as reader, client.producer("later", create=False) as producer:
+        await producer.send(b"1")
+        assert (await reader.receive(10)).payload == b"1"
 
 
 def test_numbered_topics_and_topics_of_other_tenants_are_not_taken_for_typos():

@@ -1,18 +1,16 @@
-"""Writes and reads pickles with the Magnetar version that Python imports. It also runs with commit 9061e203.
+"""Writes and reads pickles with the Magnetar version that Python imports. It also runs with every release.
 
 `pickles.py write` prints a JSON object with a pickle and a description of each sample. `pickles.py read` loads such an
 object from standard input and prints the descriptions of what it loaded.
 """
 
-import dataclasses
 import json
 import pickle
 import sys
 from base64 import b64decode, b64encode
 from types import SimpleNamespace
 
-import magnetar.client
-from magnetar.client import EARLIEST, Message, MessageBatch, MessageId, Schema
+from magnetar.client import Message, MessageBatch, MessageId
 from magnetar.wire.batch import Columns, encode_batch, parse_header
 from magnetar.wire.selection import from_indices
 
@@ -20,15 +18,7 @@ MESSAGE_FIELDS = ("payload", "key", "properties", "event_time", "publish_time", 
 
 
 def samples() -> dict[str, object]:
-    """Returns every exported class, an instance of every dataclass and error, and messages in each of their forms."""
-    found: dict[str, object] = {}
-    for name in magnetar.client.__all__:
-        if isinstance(kind := getattr(magnetar.client, name), type):
-            found[f"class {name}"] = kind
-            if issubclass(kind, Exception):
-                found[f"error {name}"] = kind("the reason")
-            elif dataclasses.is_dataclass(kind):
-                found[f"instance {name}"] = filled(kind)
+    """Returns messages in each of their forms, and an id."""
     columns = Columns([b"a", b"b", b"c"], [b"k", None, b"\xff"], [{"p": "q"}, None, None], [5, None, 7])
     data = encode_batch(columns, producer_id=bytes(16), epoch=0, previous=-1, last=2)
     batch = MessageBatch(
@@ -36,29 +26,14 @@ def samples() -> dict[str, object]:
         first_offset=10, publish_time_us=1_000_000, chosen=from_indices(3, [0, 2]), redeliveries={2: 4},
     )  # fmt: skip
     first, last = batch
-    return found | {
-        "batch": batch, "message": first, "copy": last.copy(), "id": MessageId(3, 10), "edge": EARLIEST,
-        "schema": Schema.json('{"type": "object"}'),
-    }  # fmt: skip
-
-
-def filled(kind: type) -> object:
-    """Returns an instance in which each field holds its own name, so that swapped fields show."""
-    instance = object.__new__(kind)
-    for field in dataclasses.fields(kind):
-        object.__setattr__(instance, field.name, field.name)
-    return instance
+    return {"batch": batch, "message": first, "copy": last.copy(), "id": MessageId(3, 10)}
 
 
 def described(value: object) -> object:
-    if isinstance(value, type):
-        return value.__name__ if value is getattr(magnetar.client, value.__name__) else "another class"
     if isinstance(value, Message):
         return {name: repr(getattr(value, name)) for name in MESSAGE_FIELDS}
     if isinstance(value, MessageBatch):
         return [described(message) for message in value]
-    if dataclasses.is_dataclass(value):
-        return {field.name: repr(getattr(value, field.name)) for field in dataclasses.fields(value)}
     return repr(value)
 
 

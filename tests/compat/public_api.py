@@ -1,11 +1,10 @@
-"""Prints, as JSON, the public API of the Magnetar version that Python imports. It also runs with every release.
+"""Prints, as JSON, the public API of the Magnetar version that Python imports. It also runs with the last release.
 
 To record a release, run it with that release on `PYTHONPATH` and save the output as `data/compat/api-COMMIT.json`.
 
 Fields:
     names: The names of the libraries, the subcommands with their options, the settings and the metrics.
     parameters: For each callable, the name and kind of each parameter and whether it has a default.
-    modules: For each exported class and function, the module that defines it.
 """
 
 import dataclasses
@@ -18,7 +17,6 @@ import sys
 import tempfile
 import urllib.request
 from collections.abc import Iterator
-from importlib.util import find_spec
 from types import ModuleType
 from typing import Any
 from unittest.mock import MagicMock
@@ -28,22 +26,22 @@ import typer
 from magnetar.cli import verbs
 from magnetar.node import settings
 
-CLIENT = ("magnetar.client", "magnetar.client.sync", "magnetar.client.testing")
+CLIENT = (
+    "magnetar.client",
+    "magnetar.client.sync",
+    "magnetar.client.testing",
+    "magnetar.client.app",
+    "magnetar.archive",
+)
 PIPELINES = ("magnetar.pipelines", "magnetar.pipelines.testing", "magnetar.pipelines.dlt", "magnetar.pipelines.spark")
-LATER = ("magnetar.archive", "magnetar.integrations.taskiq", "magnetar.integrations.tracing")
-OF_0_3 = ("magnetar.client.app", "magnetar.integrations.outbox")
+INTEGRATIONS = ("magnetar.integrations.taskiq", "magnetar.integrations.tracing", "magnetar.integrations.outbox")
 CONSTRUCTED = ("magnetar.pipelines.", "magnetar.client.testing.StandaloneServer")
 
 
 def public_modules() -> list[ModuleType]:
     # Only the signatures of the Spark helpers are needed, and pyspark is a download of 400 MB.
     sys.modules["pyspark"] = sys.modules["pyspark.sql"] = MagicMock()
-    return [
-        importlib.import_module(name)
-        for group in (CLIENT, PIPELINES, LATER, OF_0_3)
-        if find_spec(group[0])
-        for name in group
-    ]
+    return [importlib.import_module(name) for name in (*CLIENT, *PIPELINES, *INTEGRATIONS)]
 
 
 def exported() -> Iterator[tuple[str, Any]]:
@@ -115,11 +113,10 @@ def is_callable(value: object) -> bool:
 
 def main() -> None:
     library = dict(library_names())
-    commands = typer.main.get_command(verbs.build_app() if hasattr(verbs, "build_app") else verbs.app)
+    commands = typer.main.get_command(verbs.build_app())
     api = {
         "names": sorted({*library, *command_names(commands), *setting_names(), *metric_names()}),
         "parameters": {name: parameters_of(value) for name, value in library.items() if is_callable(value)},
-        "modules": {name: value.__module__ for name, value in exported() if is_callable(value)},
     }
     print(json.dumps(api, sort_keys=True))
 

@@ -1,4 +1,4 @@
-"""Pickles load in both directions, because the workers of one application are not all upgraded at the same moment."""
+"""Applications store pickled messages and ids, and pass them between workers that are not all upgraded at once."""
 
 import json
 import os
@@ -8,45 +8,27 @@ import sys
 import pytest
 from compat import pickles
 
-from magnetar.client import Backoff
-from testing.released_version import COMPAT_DATA, RELEASES, released_environment
+from testing.released_version import COMPAT_DATA, released_environment
+
+STORED = json.loads((COMPAT_DATA / "pickles.json").read_text())
+"""The pickles that each release has written."""
 
 
-@pytest.fixture(params=RELEASES[1:])
-def release(request):
-    return request.param
+def descriptions(written):
+    return {name: one["description"] for name, one in written.items()}
 
 
-@pytest.fixture
-def recorded(release):
-    return json.loads((COMPAT_DATA / f"pickles-{release}.json").read_text())
-
-
-def descriptions(recorded):
-    return {name: one["description"] for name, one in recorded.items()}
-
-
-def test_pickles_of_the_release_load(recorded):
-    loaded = pickles.loaded(recorded)  # This reads every field, including those that were added since the release.
-    for name, expected in descriptions(recorded).items():
-        if isinstance(expected, dict):
-            assert expected.items() <= loaded[name].items(), name
-        else:
-            assert loaded[name] == expected, name
-
-
-def test_fields_that_a_pickle_lacks_get_their_defaults():
-    backoff = object.__new__(Backoff)
-    backoff.__setstate__([0.5])
-    assert backoff == Backoff(0.5)
+@pytest.mark.parametrize("release", STORED)
+def test_pickles_of_a_release_load(release):
+    assert pickles.loaded(STORED[release]) == descriptions(pickles.written())
 
 
 @pytest.mark.system
-def test_the_release_loads_current_pickles(tmp_path, release, recorded):
-    current = {name: one for name, one in pickles.written().items() if name in recorded}
+def test_the_last_release_loads_current_pickles(tmp_path):
+    current = pickles.written()
     ran = subprocess.run(
         [sys.executable, "-P", pickles.__file__, "read"],
-        input=json.dumps(current), env=os.environ | released_environment(tmp_path, release),
+        input=json.dumps(current), env=os.environ | released_environment(tmp_path, "df0637d0"),
         stdout=subprocess.PIPE, text=True, check=True,
     )  # fmt: skip
-    assert json.loads(ran.stdout) == descriptions(recorded)
+    assert json.loads(ran.stdout) == descriptions(current)

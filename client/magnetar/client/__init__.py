@@ -11,7 +11,7 @@ async with connect("localhost:7650") as client:
 
 from typing import TYPE_CHECKING
 
-from magnetar.client import _compat, _lazy
+from magnetar.client import _lazy
 from magnetar.client._admin.periodic import Periodic
 from magnetar.client._core.dead_letters import DeadLetter
 from magnetar.client._fetcher.nacks import Backoff
@@ -350,6 +350,5 @@ _LAZY_MODULES = (
 )
 """The modules of the admin API, which would take a third of the time to import this package."""
 
-_compat.install(globals())
 if not TYPE_CHECKING:  # A type checker would accept any name from a module that has `__getattr__`.
-    __getattr__, __dir__ = _lazy.exports(globals(), _LAZY_MODULES, submodules=("admin", *_compat.MOVED))
+    __getattr__, __dir__ = _lazy.exports(globals(), _LAZY_MODULES, submodules=("admin",))

@@ -399,8 +399,7 @@ class Client(OnlyAsync):
                 without it.
             shards: The only shards to read; their child shards are not read. None reads all shards. This is useful for
                 sampling a few messages from a large topic.
-            create: Whether to create the topic if it does not exist. By default, a reader with `stop` does not create
-                the topic. A reader without `stop` creates it, with a DeprecationWarning.
+            create: Whether to create the topic if it does not exist. By default, only a reader without `stop` does.
             prefetch: The approximate number of messages to buffer in the client. None buffers up to 32 MiB.
             schema: See `stream_consumer`.
             timeout: See `stream_consumer`.

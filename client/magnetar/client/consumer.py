@@ -879,8 +879,8 @@ def reader(
     """Builds a reader. Raises InvalidArgument for invalid options."""
     if prefetch is not None and not 1 <= prefetch <= PREFETCH_MAX:
         raise InvalidArgument(f"prefetch must be 1 to {PREFETCH_MAX} (prefetch=`{prefetch}`)")
-    if create is None and stop is not None:
-        create = False
+    if create is None:
+        create = stop is None
     if stop is not None and parsed_position(stop) is not LATEST:
         raise InvalidArgument(f"stop must be None or LATEST (stop=`{stop}`)")
     position = start_position(EARLIEST if isinstance(start, Mapping) else start)

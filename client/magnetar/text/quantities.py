@@ -5,7 +5,6 @@ Pure: this module does no I/O.
 
 from magnetar.runtime.durations import parse_seconds
 from magnetar.runtime.sizes import BYTES_MAX as BYTES_MAX
-from magnetar.runtime.sizes import UNNAMED_RATE_MIN as UNNAMED_RATE_MIN
 from magnetar.runtime.sizes import parse_byte_limit as parse_byte_limit
 from magnetar.runtime.sizes import parse_message_limit as parse_message_limit
 from magnetar.runtime.sizes import parse_rate as parse_rate

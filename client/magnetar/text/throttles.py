@@ -1,6 +1,5 @@
 """Parses and describes the limits on copy rates, and the pace of the bookies' background work."""
 
-from collections.abc import Callable
 from typing import Literal
 
 from magnetar.text.quantities import human_rate, parse_rate
@@ -13,9 +12,9 @@ _LIMITS = {
 }
 
 
-def parse_throttle(text: str, parse: Callable[[str], int] = parse_rate) -> int | Literal["auto"]:
+def parse_throttle(text: str) -> int | Literal["auto"]:
     """Parses a copy rate or the word `auto`. Raises ValueError."""
-    return "auto" if text.strip().lower() == "auto" else parse(text)
+    return "auto" if text.strip().lower() == "auto" else parse_rate(text)
 
 
 def human_throttle(bytes_per_s: int, adaptive: bool, suffix: str = "") -> str:

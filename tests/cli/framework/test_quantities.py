@@ -42,9 +42,9 @@ def test_a_rate_of_zero_is_refused_with_what_to_do_instead(text: str) -> None:
         parse_rate(text)
 
 
-def test_a_small_rate_without_a_unit_is_accepted_with_a_warning(capsys: pytest.CaptureFixture[str]) -> None:
-    assert parse_rate("50") == 50
-    assert "50 means 50 bytes per second" in capsys.readouterr().err
+def test_a_small_rate_needs_a_unit() -> None:
+    with pytest.raises(typer.BadParameter, match="name the unit, such as 50MB/s"):
+        parse_rate("50")
     assert parse_rate("50 B/s") == 50
 
 

@@ -413,6 +413,5 @@ async def test_compacted_topics_are_restored_without_a_question_while_bookies_ke
     await old.txn([], [Put(KEYS.topic(topic.topic), encode_topic(topic)), Put(KEYS.level(), encode_counter(level))])
     await old.txn([], [Put(KEYS.bookie("k0"), encode_bookie(bookie), (await old.grant_lease(60)).lease_id)])
     file = await copied(old, tmp_path / "backup")
-    assert level > 9 or b"keep_deleted_s" not in gzip.decompress(file.read_bytes())
     with pytest.raises(BackupError, match="--accept-loss") if is_refused else nullcontext():
         await restore(new, file, now_us=5 + age_s * 1_000_000)

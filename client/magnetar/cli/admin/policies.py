@@ -49,9 +49,6 @@ _PARSED = {Kind.RATE: "RATE", Kind.SIZE: "SIZE", **dict.fromkeys(PERIOD_WORDS, "
 _TEXTS = {Kind.REPLICAS: "E/W/A", Kind.NAMES: "NAMES"}
 """The options by their kind: numbers with their ranges, and the metavars of quantities and of plain texts."""
 
-VALUES = POLICIES
-"""The name by which the tests of released versions know the table."""
-
 Field = Enum("Field", {name: option_name(name) for name in POLICIES}, type=str)  # type: ignore[misc]
 UnsetOption = Annotated[
     list[Field] | None, typer.Option("--unset", help="Remove this value, so that it is inherited. Repeatable.")

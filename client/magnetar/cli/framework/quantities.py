@@ -25,15 +25,6 @@ def _of_option[ValueT](parse: Callable[[str], ValueT]) -> Callable[[str], ValueT
     return parse_option
 
 
-def _rate_or_small_number(text: str) -> int:
-    """Parses a copy rate. A small number without a unit is deprecated, because it is rarely meant as bytes."""
-    number = text.strip()
-    if number.isdecimal() and len(number) < 10 and 0 < int(number) < quantities.UNNAMED_RATE_MIN:
-        note(f"{number} means {number} bytes per second; a small rate without a unit is deprecated: write {number}B/s")
-        return int(number)
-    return quantities.parse_rate(text)
-
-
 def _period(text: str) -> float:
     seconds = quantities.parse_period(text)
     if could_mean_months(text):
@@ -53,8 +44,8 @@ def policy_parser(name: str) -> Callable[[str], object]:
     return _of_option(parse)
 
 
-parse_rate = _of_option(_rate_or_small_number)
-parse_throttle = _of_option(lambda text: throttles.parse_throttle(text, _rate_or_small_number))
+parse_rate = _of_option(quantities.parse_rate)
+parse_throttle = _of_option(throttles.parse_throttle)
 parse_traffic = _of_option(quantities.parse_traffic)
 parse_byte_limit = _of_option(quantities.parse_byte_limit)
 parse_message_limit = _of_option(quantities.parse_message_limit)

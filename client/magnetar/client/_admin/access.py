@@ -9,7 +9,6 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from typing import Literal, TypeAlias, get_args
 
-from magnetar.client._compat import keep_compatible
 from magnetar.client._core.lifetime import Lifetime
 from magnetar.client._core.names import checked_name, checked_namespace, full_topic
 from magnetar.client._transport.admin_calls import AdminCalls
@@ -564,6 +563,3 @@ def _token_fields(token: access_pb2.Token) -> tuple[str, str, datetime, str, dat
         token.created_by,
         from_microseconds(token.created_us),
     )
-
-
-keep_compatible(__name__)

@@ -5,7 +5,6 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from magnetar.client._compat import keep_compatible
 from magnetar.client._core.names import full_topic
 from magnetar.client._transport.admin_calls import AdminCalls
 from magnetar.client.errors import InvalidArgument
@@ -154,6 +153,3 @@ def checked_number(name: str, value: int | None) -> int | None:
     if value is not None and (type(value) is not int or not 0 <= value < 1 << 64):
         raise InvalidArgument(f"{name} must be a number that `magnetar tier list URL` shows ({name}=`{value!r:.40}`)")
     return value
-
-
-keep_compatible(__name__)

@@ -4,7 +4,6 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from datetime import datetime
 
-from magnetar.client._compat import keep_compatible
 from magnetar.client.message import from_microseconds
 from magnetar.v1 import admin_pb2
 
@@ -48,6 +47,3 @@ def causes(found: Iterable[admin_pb2.Cause]) -> list[Cause]:
         )
         for one in found
     ]
-
-
-keep_compatible(__name__)

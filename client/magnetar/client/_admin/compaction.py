@@ -3,7 +3,6 @@
 import asyncio
 from dataclasses import dataclass
 
-from magnetar.client._compat import keep_compatible
 from magnetar.client._core.names import full_topic
 from magnetar.client._transport.admin_calls import AdminCalls
 from magnetar.client.errors import OrderRefused
@@ -68,6 +67,3 @@ class CompactionCalls(AdminCalls):
             stalled_s = stalled_s + pause_s if last.problem and last.dirty_bytes >= before.dirty_bytes else 0.0
             pause_s = min(1.5 * pause_s, POLL_S_MAX)
         return CompactionProgress(last.topic, last.dirty_bytes, not last.end_offsets, last.problem)
-
-
-keep_compatible(__name__)

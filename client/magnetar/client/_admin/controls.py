@@ -4,7 +4,6 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
 
-from magnetar.client._compat import keep_compatible
 from magnetar.client._core.names import full_topic
 from magnetar.client._core.text_forms import Duration, message_rate_of, pause_ms_of
 from magnetar.client._transport.admin_calls import AdminCalls
@@ -167,6 +166,3 @@ def _checked(concurrency: int | None) -> int | None:
             f"remove the limit, unset it (concurrency=`{concurrency}`)"
         )
     return concurrency
-
-
-keep_compatible(__name__)

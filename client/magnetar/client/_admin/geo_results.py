@@ -2,7 +2,6 @@
 
 from dataclasses import dataclass
 
-from magnetar.client._compat import keep_compatible
 from magnetar.v1 import geo_admin_pb2, geo_pb2, geo_status_pb2
 
 MODES = {"one-way": geo_pb2.GEO_MODE_ONE_WAY, "active-active": geo_pb2.GEO_MODE_ACTIVE_ACTIVE}
@@ -228,6 +227,3 @@ def _backlog(found: geo_status_pb2.GeoBacklog) -> GeoBacklog:
     if found.unknown_shards:
         return GeoBacklog(None, None, None, None, found.unknown_shards, found.definitions)
     return GeoBacklog(found.messages, found.bytes, found.lag_s, found.acks, 0, found.definitions)
-
-
-keep_compatible(__name__)

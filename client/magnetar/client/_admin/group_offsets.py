@@ -4,7 +4,6 @@ from collections.abc import Iterable, Sequence
 from dataclasses import asdict, dataclass
 from datetime import datetime
 
-from magnetar.client._compat import keep_compatible
 from magnetar.client._core.names import full_topic
 from magnetar.client._transport.admin_calls import AdminCalls
 from magnetar.client.errors import InvalidArgument
@@ -110,6 +109,3 @@ def _changes(response: pb.ResetGroupOffsetsResponse) -> tuple[OffsetChange, ...]
         )
         for one in response.changes
     )
-
-
-keep_compatible(__name__)

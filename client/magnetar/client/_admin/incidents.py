@@ -3,7 +3,6 @@
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
-from magnetar.client._compat import keep_compatible
 from magnetar.v1 import admin_pb2
 
 
@@ -64,6 +63,3 @@ class DownServer:
 
 def down_server(found: admin_pb2.DownServer) -> DownServer:
     return DownServer(found.role, found.id, found.address or None, datetime.fromtimestamp(found.since_us / 1e6, UTC))
-
-
-keep_compatible(__name__)

@@ -2,7 +2,6 @@
 
 from dataclasses import dataclass
 
-from magnetar.client._compat import keep_compatible
 from magnetar.client._transport.admin_calls import AdminCalls
 from magnetar.client.errors import InvalidArgument
 from magnetar.v1 import rebalance_pb2
@@ -48,6 +47,3 @@ class LedgerVerifier(AdminCalls):
             next_entry = part.next_entry
             if not next_entry:
                 return found
-
-
-keep_compatible(__name__)

@@ -5,7 +5,6 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import TypedDict, Unpack
 
-from magnetar.client._compat import keep_compatible
 from magnetar.client._core.names import checked_namespace
 from magnetar.client._core.text_forms import quantity_of
 from magnetar.client._transport.admin_calls import AdminCalls
@@ -136,6 +135,3 @@ def _description(message: limits_pb2.EffectiveLimits) -> LimitsDescription:
         sources={name: message.sources.get(name, "default") for name in _NAMES},
         **{name: getattr(message.limits, name) for name in _NAMES},
     )
-
-
-keep_compatible(__name__)

@@ -5,7 +5,6 @@ from datetime import datetime
 from typing import Literal, TypeAlias
 
 from magnetar.client._admin.peek import state_name
-from magnetar.client._compat import keep_compatible
 from magnetar.client.message import from_microseconds
 from magnetar.client.message_id import MessageId
 from magnetar.v1 import admin_pb2
@@ -57,6 +56,3 @@ def message_location(id: MessageId, found: admin_pb2.LocateMessageResponse) -> M
         for one in found.places
     )
     return MessageLocation(id, found.topic, found.stored, tuple(places))
-
-
-keep_compatible(__name__)

@@ -2,7 +2,6 @@
 
 from dataclasses import dataclass
 
-from magnetar.client._compat import keep_compatible
 from magnetar.v1 import admin_pb2
 
 
@@ -98,6 +97,3 @@ def broker_details(broker: str, found: admin_pb2.DescribeBrokerResponse) -> Brok
     )
     total, settings = found.total, dict(sorted(found.settings.items()))
     return BrokerDetails(broker, total.messages_per_s, total.bytes_per_s, total.delivered_bytes_per_s, shards, settings)
-
-
-keep_compatible(__name__)

@@ -5,7 +5,6 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Literal, TypeAlias
 
-from magnetar.client._compat import keep_compatible
 from magnetar.client.errors import InvalidArgument
 from magnetar.client.message import Message, from_microseconds, unpickled
 from magnetar.v1 import admin_pb2
@@ -63,6 +62,3 @@ def peeked_messages(topic: str, batch: admin_pb2.PeekedBatch) -> Iterator[Peeked
     for one, message in zip(found, messages, strict=True):
         due = from_microseconds(one.due_us) if one.due_us else None
         yield PeekedMessage(message, _NAMES[one.state], one.consumer or None, due)
-
-
-keep_compatible(__name__)

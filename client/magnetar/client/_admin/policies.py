@@ -10,7 +10,6 @@ from datetime import timedelta
 from typing import Any, TypedDict
 
 from magnetar.client._admin.results import CopyShortfall, copy_shortfall
-from magnetar.client._compat import keep_compatible
 from magnetar.client._core.text_forms import quantity_of, seconds_of
 from magnetar.client._transport.admin_calls import AdminCalls
 from magnetar.client.errors import InvalidArgument, OrderRefused
@@ -320,6 +319,3 @@ def _description(response: admin_pb2.ConfigurePolicyResponse) -> PolicyDescripti
         sources={name: response.sources.get(name, "default") for name in POLICIES},
         below_policy=copy_shortfall(response),
     )
-
-
-keep_compatible(__name__)

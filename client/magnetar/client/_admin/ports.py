@@ -5,7 +5,6 @@ import ssl
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from magnetar.client._compat import keep_compatible
 from magnetar.client._transport.bootstrap import Brokers
 from magnetar.rpc.address import is_loopback_address, split_address
 from magnetar.rpc.channel import ChannelTls
@@ -116,6 +115,3 @@ def _shares_port(port: CheckedPort, other: CheckedPort) -> bool:
     if other.server == port.server or split_address(other.address)[1] != split_address(port.address)[1]:
         return False
     return other.address == port.address or not is_loopback_address(other.address)
-
-
-keep_compatible(__name__)

@@ -25,7 +25,6 @@ from magnetar.client._admin.rebalance_results import BookieTraffic as BookieTraf
 from magnetar.client._admin.rebalance_results import BrokerBalance as BrokerBalance
 from magnetar.client._admin.rebalance_results import BrokerTraffic as BrokerTraffic
 from magnetar.client._admin.rebalance_results import RebalanceMove as RebalanceMove
-from magnetar.client._compat import keep_compatible
 from magnetar.client._core.names import full_topic
 from magnetar.client._core.throttles import AUTO, BOOKIE_THROTTLE_DEFAULT, Throttle, check_lifted, rate_of
 from magnetar.client.errors import InvalidArgument, LedgerNotFound
@@ -286,6 +285,3 @@ def _throttle_of(plan: RebalancePlan) -> int | None:
     if plan.of_brokers:
         return None
     return THROTTLE_DEFAULT if plan.throttle is None else plan.throttle
-
-
-keep_compatible(__name__)

@@ -5,7 +5,6 @@ from dataclasses import asdict, dataclass, replace
 from datetime import datetime
 from typing import Any
 
-from magnetar.client._compat import keep_compatible
 from magnetar.client.errors import InvalidArgument
 from magnetar.client.message import from_microseconds
 from magnetar.v1 import metadata_pb2, rebalance_pb2
@@ -425,6 +424,3 @@ def _saved_number(saved: Any, name: str) -> int:
     if not 0 <= number < 1 << 64:
         raise ValueError(f"a value is out of range ({name}=`{number}`)")
     return number
-
-
-keep_compatible(__name__)

@@ -11,7 +11,6 @@ from typing import Literal
 from magnetar.client._admin.controls import SubscriptionPause, controls_of
 from magnetar.client._admin.incidents import DownServer, HealthIncident
 from magnetar.client._admin.traffic import ClusterOverview
-from magnetar.client._compat import keep_compatible
 from magnetar.client.message import from_microseconds
 from magnetar.v1 import admin_pb2, metadata_pb2, repair_pb2
 
@@ -838,6 +837,3 @@ def repair_status(response: repair_pb2.ConfigureRepairResponse) -> RepairStatus:
 
 def _copy_reason(reason: metadata_pb2.CopyReason) -> str:
     return metadata_pb2.CopyReason.Name(reason).removeprefix("COPY_REASON_").lower()
-
-
-keep_compatible(__name__)

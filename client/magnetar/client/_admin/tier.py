@@ -4,7 +4,6 @@ import asyncio
 from dataclasses import dataclass
 
 from magnetar.client._admin.archives import ArchiveCalls
-from magnetar.client._compat import keep_compatible
 from magnetar.client._core.lifetime import checked_timeout
 from magnetar.client._core.names import full_topic
 from magnetar.client.errors import ClusterUnavailable, InvalidArgument
@@ -163,6 +162,3 @@ class Tier(ArchiveCalls):
             found.upload_lag_s,
             tuple(found.problems),
         )
-
-
-keep_compatible(__name__)

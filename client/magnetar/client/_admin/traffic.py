@@ -3,7 +3,6 @@
 from dataclasses import dataclass
 
 from magnetar.client._admin.undo.window import UndoWindow, undo_window
-from magnetar.client._compat import keep_compatible
 from magnetar.v1 import admin_pb2
 
 
@@ -115,6 +114,3 @@ def cluster_overview(found: admin_pb2.ClusterOverview) -> ClusterOverview:
         ),
         undo_window(found.undo) if found.HasField("undo") else None,
     )
-
-
-keep_compatible(__name__)

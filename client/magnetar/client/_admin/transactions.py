@@ -3,7 +3,6 @@
 import builtins
 from dataclasses import dataclass
 
-from magnetar.client._compat import keep_compatible
 from magnetar.client._core.names import full_topic
 from magnetar.client._transport.admin_calls import AdminCalls
 from magnetar.client._transport.rpc import TRANSACTION_SERVICE
@@ -126,6 +125,3 @@ def _description(info: pb.TransactionInfo) -> TransactionDescription:
         timeout_s=record.timeout_ms / 1000,
         unsettled=tuple(TransactionShard(one.topic, one.shard_id) for one in info.unsettled),
     )
-
-
-keep_compatible(__name__)

@@ -214,7 +214,7 @@ class SeveralTopics(ConsumerCore):
         watch = TopicWatch(self.topic_settings.cluster.brokers, self._topics, self.subscription, self._learned)
         self._tasks.spawn(self._watch(watch))
         for name in self._names:
-            self._begin(name, self.topic_settings.start, create=bool(self.topic_settings.create))
+            self._begin(name, self.topic_settings.start, create=self.topic_settings.create)
         named = list(self._openings.values())
         try:
             async with asyncio.timeout(self.topic_settings.cluster.timeout_s):

@@ -11,7 +11,6 @@ import os
 import random
 import secrets
 import socket
-import warnings
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Set
 from contextlib import suppress
@@ -35,7 +34,7 @@ from magnetar.client._transport.features import SUBSCRIPTION_CONTROLS, check_fea
 from magnetar.client._transport.lookup import Layout, ShardLocation
 from magnetar.client._transport.reconnect import LinkContext
 from magnetar.client._transport.rpc import ADMIN_SERVICE
-from magnetar.client.errors import ClusterUnavailable, InvalidArgument, MagnetarError, OrderRefused, TopicNotFound
+from magnetar.client.errors import ClusterUnavailable, InvalidArgument, MagnetarError, OrderRefused
 from magnetar.client.message import Message, MessageBatch
 from magnetar.client.positions import EARLIEST, LATEST, ReceivedShard, ShardPosition, position_before, start_position
 from magnetar.runtime.backoff import ExponentialBackoff
@@ -106,7 +105,7 @@ class TopicSettings(NamedTuple):
     """How one topic is consumed.
 
     Attributes:
-        create: Whether to create a missing topic. None creates it with a deprecation warning.
+        create: Whether to create a missing topic.
         prefetch: The number of messages to buffer, or None for as many as the byte limit allows.
         only: The shards that a reader reads, or None for all shards.
     """
@@ -114,7 +113,7 @@ class TopicSettings(NamedTuple):
     cluster: LinkContext[ConsumeStream]
     kind: FetcherFactory
     start: metadata_pb2.StartPosition
-    create: bool | None
+    create: bool
     prefetch: int | None = None
     only: frozenset[int] | None = None
 
@@ -180,22 +179,11 @@ class TopicConsumer:
 
     async def _first_layout(self) -> Layout:
         get = partial(self._cluster.layouts.get, self.topic, timeout_s=self._cluster.timeout_s, for_reading=True)
-        try:
-            layout = await get(create=bool(self._create))
-            if layout.is_stale and self.core.stop_at_end:
-                # This reader would end without an error, and without the shards that the layout lacks.
-                return await get(create=bool(self._create), accepts_stale=False)
-            return layout
-        except TopicNotFound:
-            if self._create is not None:
-                raise
-        warnings.warn(
-            "the reader creates a topic that does not exist, which is deprecated: pass create=True or create=False "
-            f"(topic=`{self.topic}`)",
-            DeprecationWarning,
-            stacklevel=1,
-        )
-        return await get(create=True)
+        layout = await get(create=self._create)
+        if layout.is_stale and self.core.stop_at_end:
+            # This reader would end without an error, and without the shards that the layout lacks.
+            return await get(create=self._create, accepts_stale=False)
+        return layout
 
     @property
     def passed_messages(self) -> int:

@@ -7,7 +7,6 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal, TypeAlias
 
-from magnetar.client._compat import keep_compatible
 from magnetar.client._transport.admin_calls import AdminCalls
 from magnetar.client._transport.rpc import SCHEMA_SERVICE
 from magnetar.client.errors import InvalidArgument
@@ -295,6 +294,3 @@ def _from_descriptor(data: bytes) -> Schema:
 def _name_of(names: Mapping[str, int], number: int) -> str:
     """Returns the name of an enum value, or its number if the value comes from a newer broker and is unknown."""
     return next((name for name, value in names.items() if value == number), str(number))
-
-
-keep_compatible(__name__)

@@ -56,7 +56,6 @@ from magnetar.client.positions import (
     After,
 )
 from magnetar.client.schema import Schema
-from magnetar.client.sync._annotations import *  # noqa: F403
 from magnetar.client.sync._client import Client, connect
 from magnetar.client.sync._consumer import QueueConsumer, Reader, StreamConsumer
 from magnetar.client.sync._periodic import Periodic

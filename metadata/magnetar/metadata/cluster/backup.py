@@ -114,10 +114,7 @@ class BackupHeader:
 
 
 def header_line(header: BackupHeader) -> bytes:
-    fields = asdict(header)
-    if not header.keep_deleted_s:
-        del fields["keep_deleted_s"]  # Earlier releases reject a header with this field.
-    return _line({"magnetar_backup": FORMAT, **fields})
+    return _line({"magnetar_backup": FORMAT, **asdict(header)})
 
 
 def record_line(record: Record) -> bytes:

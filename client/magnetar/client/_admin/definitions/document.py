@@ -13,7 +13,6 @@ from magnetar.client._admin.access import AccessAction, KafkaAcl, check_acl
 from magnetar.client._admin.definitions import syntax
 from magnetar.client._admin.definitions.keys import POLICY_KEYS, read_value, written_value
 from magnetar.client._admin.definitions.limits import LIMIT_KEYS, UNLIMITED
-from magnetar.client._compat import keep_compatible
 from magnetar.client._core.names import checked_name, checked_namespace, full_topic
 from magnetar.client._core.text_forms import time_of
 from magnetar.client.errors import InvalidArgument
@@ -312,6 +311,3 @@ def _written_topic(topic: TopicDefinition) -> dict[str, Any]:
 def _written_grant(target: GrantTarget, actions: Collection[str]) -> dict[str, Any]:
     grant = {"principal": target.principal, "actions": ordered(actions), "topics": target.topics}
     return grant if target.subscriptions == "*" else grant | {"subscriptions": target.subscriptions}
-
-
-keep_compatible(__name__)

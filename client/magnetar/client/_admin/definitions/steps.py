@@ -21,7 +21,6 @@ from typing import Any, Literal, NamedTuple
 
 from magnetar.client._admin.definitions.keys import POLICY_KEYS, values_of
 from magnetar.client._admin.policies import PolicyDescription
-from magnetar.client._compat import keep_compatible
 from magnetar.runtime.policies import NEVER, Values
 
 
@@ -161,6 +160,3 @@ def policy_calls(
         copies["offload_after"] = NEVER
     later = tuple(key for key in POLICY_KEYS if key in copies or (key in inherited and key in unset))
     return PolicyCalls(values | copies, tuple(key for key in unset if key not in later), later)
-
-
-keep_compatible(__name__)

@@ -8,7 +8,6 @@ from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from typing import NamedTuple
 
-from magnetar.client._compat import keep_compatible
 from magnetar.client._core.names import full_topic
 from magnetar.client._transport.admin_calls import AdminCalls
 from magnetar.client._transport.features import check_feature
@@ -326,6 +325,3 @@ async def connected_producers(topics: UndoCalls, topic: str) -> tuple[int, list[
     request = pb.DescribeUndoRequest(topic=full_topic(topic), producers=True)
     found = await topics._ask("DescribeUndo", request, pb.DescribeUndoResponse)
     return found.producers, list(found.producer_names)
-
-
-keep_compatible(__name__)

@@ -2,7 +2,6 @@
 
 from dataclasses import dataclass
 
-from magnetar.client._compat import keep_compatible
 from magnetar.v1 import undo_pb2 as pb
 
 
@@ -25,6 +24,3 @@ class UndoWindow:
 
 def undo_window(found: pb.UndoWindow) -> UndoWindow:
     return UndoWindow(found.settings.period_s, found.settings.disk_share, found.reach_s, found.kept_bytes)
-
-
-keep_compatible(__name__)
