@@ -1,9 +1,6 @@
-"""A bookie on RocksDB frees the space of deleted ledgers, and changes its layout only when the feature level allows."""
+"""A bookie on RocksDB frees the space of deleted ledgers, and changes its layout when it starts."""
 
 import asyncio
-import os
-import subprocess
-import sys
 
 import pytest
 
@@ -11,13 +8,10 @@ from magnetar.bookie.bookie import Bookie
 from magnetar.bookie.space import rewrite_goal
 from magnetar.bookie.storage import upgrade
 from magnetar.bookie.storage.disk import DiskUsage
-from magnetar.bookie.storage.entry_store import StoreUsage
-from magnetar.metadata.cluster.feature_level import raise_level
-from magnetar.metadata.model.codec import encode_counter
-from magnetar.metadata.store import Put
+from magnetar.bookie.storage.entry_store import StoreFull, StoreUsage
+from magnetar.bookie.storage.full_disk.resuming import ResumingStore
 from magnetar.node.settings import BookieSettings
 from magnetar.runtime.clock import wall_clock_us
-from testing.released_version import released_environment
 from testing.rocks_store import files_with
 
 DAY_US = 24 * 3600 * 1_000_000
@@ -74,46 +68,22 @@ async def test_the_source_of_a_rebalance_is_freed_when_the_moves_have_ended(book
     assert bookie.registration_record().disk_garbage_bytes == 0
 
 
-READ = """
-import asyncio, pathlib
-from magnetar.bookie.storage.rocksdb import RocksEntryStore
+async def test_a_store_in_the_old_layout_gets_generations_once_its_disk_has_room(
+    metadata, keyspace, writer, tmp_path, monkeypatch
+):
+    async def full(_store):
+        raise StoreFull("no space left on device")
 
-async def main():
-    store = await RocksEntryStore.open(pathlib.Path("store"), 16 << 20)
-    print(sum(isinstance(value, bytes) for value in (await store.lookup([(7, 0), (7, 1)])).values()))
-    await store.close()
-
-asyncio.run(main())
-"""
-
-
-@pytest.mark.system
-async def test_a_downgrade_works_until_the_feature_level_is_raised(metadata, keyspace, writer, tmp_path, monkeypatch):
-    monkeypatch.setattr(upgrade, "READ_INTERVAL_S", 0.01)
+    monkeypatch.setattr(upgrade, "RETRY_S", 0.01)
     settings = BookieSettings(id="a", data_dir=tmp_path / "a")
-    released = os.environ | released_environment(tmp_path, "2e9089d6")
-
-    def downgraded():
-        command = sys.executable, "-c", READ
-        ran = subprocess.run(command, cwd=settings.data_dir, env=released, capture_output=True, text=True, check=False)
-        return ran.stdout.strip() or ran.stderr
-
-    other = await Bookie.start(BookieSettings(id="b", data_dir=tmp_path / "b"), metadata, keyspace, serve=False)
-    await other.stop()
-    await metadata.txn([], [Put(keyspace.level(), encode_counter(9))])
-    bookie = await Bookie.start(settings, metadata, keyspace, serve=False)
-    await bookie.handlers.add(writer().add(0))
-    await bookie.space.recover()
-    await bookie.space.purge()
-    await bookie.stop()
-    assert downgraded() == "1"
-
-    bookie = await Bookie.start(settings, metadata, keyspace, serve=False)
-    await raise_level(metadata, keyspace, 10)
+    with monkeypatch.context() as patch:
+        patch.setattr(ResumingStore, "start_generations", full)
+        bookie = await Bookie.start(settings, metadata, keyspace, serve=False)
+        await bookie.handlers.add(writer().add(0))
+        assert not bookie._store.has_generations
     while not bookie._store.has_generations:  # noqa: ASYNC110
         await asyncio.sleep(0.01)
     await bookie.handlers.add(writer().add(1))
     responses = (await bookie.handlers.read(writer().read(0, 1))).responses
     await bookie.stop()
     assert [response.entry for response in responses] == [writer().entry(0), writer().entry(1)]
-    assert "StoreUnopenable" in downgraded()

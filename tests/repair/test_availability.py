@@ -10,7 +10,6 @@ import pytest
 from magnetar.ledger.transport.bookie_directory import Unreachable
 from magnetar.ledger.transport.probe import keep_confirming
 from magnetar.metadata.model.codec import encode_broker
-from magnetar.metadata.model.levels import FEATURES
 from magnetar.metadata.model.records import VACANT, BrokerRegistration, CopyReason, CopyTask, Loss, RepairSettings
 from magnetar.metadata.store import Delete, Put
 from magnetar.repair import audit
@@ -144,17 +143,16 @@ async def test_a_bookie_knows_which_brokers_reach_it(world):
     reachability = Reachability(world.store, world.keyspace)
     reachability._now = lambda: now[0]
     world.bookies["a"].handlers.on_reached = reachability.confirm
-    for name, features in (("near", FEATURES), ("far", FEATURES), ("old", ())):
-        value = encode_broker(BrokerRegistration(name, f"{name}:1", features=features))
+    for name in "near", "far":
+        value = encode_broker(BrokerRegistration(name, f"{name}:1"))
         await world.store.txn([], [Put(world.keyspace.broker(name), value)])
     await reachability.start()
     assert (reachability.unconfirmed(), reachability.unreached_by()) == (("far", "near"), ())
-    assert not reachability.is_conclusive
     now[0] = REACHED_S
     probing = asyncio.create_task(keep_confirming(world.directory, "near"))
     await world.until(lambda: reachability.unreached_by() == ("far",), "one broker has confirmed")
     probing.cancel()
-    await world.store.txn([], [Delete(world.keyspace.broker(name)) for name in ("old", "near", "far")])
+    await world.store.txn([], [Delete(world.keyspace.broker(name)) for name in ("near", "far")])
     await world.until(lambda: not reachability.has_brokers, "the brokers are gone")
     assert reachability.unconfirmed() == ("far",), "the loss of all brokers does not make the bookie reachable"
     await reachability.close()
@@ -162,7 +160,7 @@ async def test_a_bookie_knows_which_brokers_reach_it(world):
 
 async def test_a_rollout_waits_for_the_first_contact_of_each_broker_but_not_forever(world):
     async def register(name):
-        value = encode_broker(BrokerRegistration(name, f"{name}:1", features=FEATURES))
+        value = encode_broker(BrokerRegistration(name, f"{name}:1"))
         await world.store.txn([], [Put(world.keyspace.broker(name), value)])
 
     first, reached, unreached = (Reachability(world.store, world.keyspace) for _ in range(3))

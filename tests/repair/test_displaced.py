@@ -50,7 +50,7 @@ async def test_a_copy_that_was_added_after_the_backup_is_kept_while_the_policy_n
     world: RepairWorld, copies: int, is_kept: bool
 ) -> None:
     async def promises() -> Promises:
-        return Promises({1: Replicas(copies, copies, 1)}, is_enabled=True)
+        return Promises({1: Replicas(copies, copies, 1)})
 
     await world.start("ab")
     record, found = closed_ledger(5, 120, (0, ("a",))), set()
@@ -68,7 +68,7 @@ async def test_copies_that_were_added_after_the_backup_are_listed_again(world: R
     """Readers then find them, also if the only listed bookie is already lost. Bookie d has only a part."""
 
     async def promises() -> Promises:
-        return Promises({1: Replicas(3, 3, 2)}, is_enabled=True)
+        return Promises({1: Replicas(3, 3, 2)})
 
     await world.start(running)
     record = closed_ledger(5, 120, (0, ("a",)))

@@ -42,7 +42,6 @@ from magnetar.managed_log.settings import LogSettings
 from magnetar.managed_log.tier_access import TierSettings
 from magnetar.metadata.cluster.instance import join_cluster
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.model.levels import METADATA_COPY
 from magnetar.metadata.model.records import BookieRegistration, Drained, PlacementPolicy, Policy, RackMode
 from magnetar.metadata.store import MetadataError
 from magnetar.node.registration import IdInUse
@@ -441,7 +440,7 @@ class World:
         )
         await directory.start()
         if shape.has_copies:
-            metadata = BarrierStore(metadata, self.keyspace, directory, shape.ack_quorum, {METADATA_COPY})
+            metadata = BarrierStore(metadata, self.keyspace, directory, shape.ack_quorum)
             await metadata.start()
         settings = BrokerSettings(
             id=name,

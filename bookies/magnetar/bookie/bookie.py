@@ -56,7 +56,7 @@ from magnetar.bookie.storage.entry_store import (
 from magnetar.bookie.storage.full_disk.resuming import ResumingStore
 from magnetar.bookie.storage.options import MEMTABLE_SHARE
 from magnetar.bookie.storage.rack import check_rack
-from magnetar.bookie.storage.upgrade import upgrade_if_allowed, upgrade_when_allowed
+from magnetar.bookie.storage.upgrade import keep_trying_upgrade, try_upgrade
 from magnetar.bookie.storage.wal_directory import WalLost, WalUnusable, declare_lost
 from magnetar.bookie.storage.watermark import OldMetadata, Watermark, is_disk_behind
 from magnetar.bookie.table_adds import TableAdds
@@ -232,7 +232,7 @@ class Bookie:
             if refuses_old_metadata:
                 await check_metadata_age(store, metadata, keyspace)
             await check_rack(store, metadata, keyspace, settings.id, settings.rack)
-            await upgrade_if_allowed(store, metadata, keyspace)
+            await try_upgrade(store)
             bookie = cls(
                 settings,
                 store,
@@ -462,7 +462,7 @@ class Bookie:
         self._spawn("disk", self._watch_disk)
         self._spawn("collector", self._collect_periodically)
         self._spawn("space", self.space.run)
-        self._spawn("layout", partial(upgrade_when_allowed, self._store, self._metadata, self._keyspace))
+        self._spawn("layout", partial(keep_trying_upgrade, self._store))
         log.info(
             "bookie started", bookie=self.id, address=self._address, incomplete_below=self.identity.incomplete_below
         )

@@ -15,11 +15,9 @@ from magnetar.bookie.space import GARBAGE_SHARE_MIN
 from magnetar.bookie.storage.disk import DiskState
 from magnetar.bookie.storage.entry_store import EntryStore
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
-from magnetar.metadata.cluster.feature_level import read_level
 from magnetar.metadata.cluster.linearizable import compare_with_present
 from magnetar.metadata.model.codec import DamagedRecord, decode_bookie
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.model.levels import FEATURE_LEVELS, UNDO
 from magnetar.metadata.model.records import KEEPS_DELETED_BELOW, BookieState
 from magnetar.metadata.model.undo import NO_UNDO_US, OFF, Fate
 from magnetar.metadata.store import MetadataError, MetadataStore
@@ -54,6 +52,7 @@ class DeletedData:
         self._settings = settings
         self._collector = collector
         self._kept = collector.kept
+        self._kept.save = self._save_unless_full
         self._entries = entries
         self._metadata = metadata
         self._keyspace = keyspace
@@ -104,8 +103,6 @@ class DeletedData:
 
     async def _read_settings(self) -> None:
         self.keep_deleted_s = max(self._settings.keep_deleted_s, (await self._records.repair()).keep_deleted_s)
-        if self._kept.save is None and await read_level(self._metadata, self._keyspace) >= FEATURE_LEVELS[UNDO]:
-            self._kept.save = self._save_unless_full
         self._undo = OFF if self.eraser is None else await self._records.undo()
 
     async def _limits(self, kept: Mapping[int, Kept]) -> Limits:

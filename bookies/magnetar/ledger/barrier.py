@@ -12,7 +12,7 @@ recoveries and closes wait for nothing: the shard confirms nothing before it has
 """
 
 import asyncio
-from collections.abc import Container, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -24,7 +24,6 @@ from magnetar.ledger.transport.probe import NO_LEDGER
 from magnetar.metadata.cluster.barrier import Copied, CopiedStore
 from magnetar.metadata.cluster.linearizable import compare_with_present
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.model.levels import METADATA_COPY
 from magnetar.metadata.store import (
     Compare,
     DeletePrefix,
@@ -80,20 +79,13 @@ class _Waiter:
 
 
 class BarrierStore(CopiedStore):
-    """The metadata store of a broker. All waiters share one request in flight to each bookie.
+    """The metadata store of a broker. All waiters share one request in flight to each bookie."""
 
-    Args:
-        features: The enabled features. Below the feature level, bookies have no copies, and nothing waits.
-    """
-
-    def __init__(
-        self, store: MetadataStore, keyspace: Keyspace, bookies: Bookies, ack_quorum: int, features: Container[str]
-    ) -> None:
+    def __init__(self, store: MetadataStore, keyspace: Keyspace, bookies: Bookies, ack_quorum: int) -> None:
         super().__init__(store)
         self._keyspace = keyspace
         self._bookies = bookies
         self._ack_quorum = ack_quorum
-        self._features = features
         self._of_clients = tuple(keyspace.root + prefix for prefix in _OF_CLIENTS)
         self._not_awaited = tuple(keyspace.root + prefix for prefix in _NOT_AWAITED)
         self._loop = asyncio.get_running_loop()
@@ -130,8 +122,6 @@ class BarrierStore(CopiedStore):
         return result
 
     async def access_warning(self) -> str:
-        if METADATA_COPY not in self._features:
-            return ""
         if self._loop.time() < self._gave_up_s + JUST_NOW_S:
             return NOT_COPIED
         # A repeated request changes nothing, so the earlier change is covered by waiting for the present revision.
@@ -143,7 +133,7 @@ class BarrierStore(CopiedStore):
 
     async def wait_for_copies(self, revision: int, quorum: int = 0) -> Copied:
         quorum = quorum or self._ack_quorum
-        if METADATA_COPY not in self._features or self._count(revision) >= quorum:
+        if self._count(revision) >= quorum:
             return Copied.YES
         waiter = _Waiter(revision, quorum, self._loop.time())
         self._waiters.append(waiter)

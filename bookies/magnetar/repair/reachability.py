@@ -12,9 +12,7 @@ response with a second call (see `ledger/transport/probe.py`).
 import asyncio
 from collections.abc import Collection, Sequence
 
-from magnetar.metadata.model.codec import decode_broker
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.model.levels import PROBES
 from magnetar.metadata.store import Change, KeyValue, MetadataStore
 from magnetar.metadata.watch_prefix import Follower
 
@@ -32,8 +30,7 @@ class Reachability:
         self._now = asyncio.get_running_loop().time
         self._follower = Follower(store, keyspace.brokers_prefix(), self._listed, self._changed)
         self._known_since: dict[str, float] = {}
-        """The registered brokers that send probes."""
-        self._older: set[str] = set()
+        """The registered brokers."""
         self._waits_until = self._now() + FIRST_CONTACT_S
         self._confirmed_at: dict[str, float] = {}
         self._last_unconfirmed: tuple[str, ...] = ()
@@ -53,21 +50,16 @@ class Reachability:
         self._confirmed_at[broker] = now
 
     def brokers(self) -> list[str]:
-        return [*self._known_since, *self._older]
+        return list(self._known_since)
 
     @property
     def has_brokers(self) -> bool:
-        return bool(self._known_since or self._older)
-
-    @property
-    def is_conclusive(self) -> bool:
-        """Whether there are brokers, and all of them send probes."""
-        return bool(self._known_since) and not self._older
+        return bool(self._known_since)
 
     def unconfirmed(self) -> tuple[str, ...]:
         """Returns the unconfirmed brokers. While no broker is registered, the verdict on the last one stands."""
         if not self._known_since:
-            return () if self._older else self._last_unconfirmed
+            return self._last_unconfirmed
         since = self._now() - REACHED_S
         return tuple(sorted(name for name in self._known_since if self._confirmed_at.get(name, since) <= since))
 
@@ -84,7 +76,7 @@ class Reachability:
         return []
 
     def _listed(self, items: Sequence[KeyValue]) -> None:
-        for name in {*self._known_since, *self._older} - {self._keyspace.parse_broker(item.key) for item in items}:
+        for name in self._known_since.keys() - {self._keyspace.parse_broker(item.key) for item in items}:
             self._set(name, None)
         for item in items:
             self._set(self._keyspace.parse_broker(item.key), item)
@@ -96,13 +88,8 @@ class Reachability:
     def _set(self, broker: str, registration: KeyValue | None) -> None:
         self._last_unconfirmed = self.unconfirmed()
         since = self._known_since.pop(broker, self._now())
-        self._older.discard(broker)
-        if registration is None:
-            return
-        if PROBES in decode_broker(registration.value).features:
+        if registration is not None:
             self._known_since[broker] = since
-        else:
-            self._older.add(broker)
 
 
 def not_reached(bookie: str, brokers: Collection[str]) -> str:

@@ -434,7 +434,7 @@ class Replicator:
         The brokers' word is better in both ways: a firewall does not block a host from itself, and NAT often does.
         """
         run = next(runs_of(record, task), None)
-        if run is None or (self._reachability is not None and self._reachability.is_conclusive):
+        if run is None or (self._reachability is not None and self._reachability.has_brokers):
             return ""
         group = ReadGroup(record.ledger_id, record.epoch, record.token, run.last, run.last, headers_only=True)
         result = await self._bookies.rpc(self._bookie_id).read(group)

@@ -15,10 +15,8 @@ from magnetar.ledger.placement.promises import Promises
 from magnetar.ledger.placement.replication import Replication
 from magnetar.metadata import listing
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
-from magnetar.metadata.cluster.feature_level import read_level
 from magnetar.metadata.model.codec import DamagedRecord, decode_broker, decode_topic
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.model.levels import ADDED_COPIES, FEATURE_LEVELS
 from magnetar.metadata.model.records import (
     BrokerRegistration,
     PlacementPolicy,
@@ -155,4 +153,4 @@ async def read_promises(store: MetadataStore, keyspace: Keyspace) -> Promises:
         async for shard in ClusterRecords(store, keyspace).shards():
             if isinstance(shard, ShardRecord) and keyspace.topic(shard.topic) in damaged:
                 undecided.add(shard.shard_id)
-    return Promises(by_shard, undecided, await read_level(store, keyspace) >= FEATURE_LEVELS[ADDED_COPIES])
+    return Promises(by_shard, undecided)

@@ -14,7 +14,6 @@ from magnetar.http_api.schemas import SchemaRest
 from magnetar.ledger.barrier import BarrierStore
 from magnetar.ledger.transport.bookie_rpc import Bookies
 from magnetar.ledger.transport.probe import keep_confirming
-from magnetar.metadata.cluster.feature_level import EnabledFeatures
 from magnetar.metadata.cluster.instance import read_instance
 from magnetar.metadata.cluster.last_seen import LastSeenRecords
 from magnetar.metadata.cluster.restore_watch import RestoreWatch
@@ -89,7 +88,7 @@ async def _start(settings: BrokerSettings, parts: Stack, restores: RestoreWatch)
     directory = await bookie_directory(
         settings.cluster, store, keyspace, parts, tls if settings.internal_listen else None, traffic
     )
-    store = await with_barrier(settings, store, keyspace, directory, parts)
+    store = await with_barrier(settings, store, keyspace, directory)
     kafka = kafka_server(settings, store, keyspace, registry, certificate)
     pulsar = pulsar_server(settings, registry, certificate, cluster_id=await read_instance(store, keyspace))
     broker = await Broker.start(
@@ -143,15 +142,10 @@ async def _wait_for_dns(settings: BrokerSettings, store: MetadataStore, keyspace
 
 
 async def with_barrier(
-    settings: BrokerSettings, store: MetadataStore, keyspace: Keyspace, bookies: Bookies, parts: Stack
+    settings: BrokerSettings, store: MetadataStore, keyspace: Keyspace, bookies: Bookies
 ) -> MetadataStore:
     """Returns the store through which a broker waits until bookies have copied its changes."""
-    features = EnabledFeatures(store, keyspace, lambda: None)
-    await features.read()
-    tasks = Supervisor(structlog.get_logger("magnetar.ledger"))
-    tasks.keep_running(features.follow, "follow the feature level")
-    parts.push_tasks("barrier", tasks)
-    copied = BarrierStore(store, keyspace, bookies, settings.ack_quorum, features)
+    copied = BarrierStore(store, keyspace, bookies, settings.ack_quorum)
     await copied.start()
     return copied
 

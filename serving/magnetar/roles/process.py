@@ -20,7 +20,7 @@ from magnetar.metadata.cluster.restore_watch import RESTORING, OpenReplacement
 from magnetar.metadata.model.access_records import AccessMode
 from magnetar.metadata.model.codec import DamagedRecord
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.model.levels import NEWEST_LEVEL
+from magnetar.metadata.model.levels import BASE_LEVEL, NEWEST_LEVEL
 from magnetar.metadata.store import MetadataError, MetadataStore, MetadataUnavailable
 from magnetar.node import lifecycle
 from magnetar.node.logs import configure_server_logging
@@ -268,8 +268,20 @@ async def with_cluster_defaults(settings: BrokerSettings, store: MetadataStore, 
     return settings.model_copy(update={"isolate_tenants": await isolates_tenants_by_default(store, keyspace)})
 
 
-def level_blocker(level: int) -> list[str]:
+def level_notices(level: int) -> list[str]:
+    """Returns what the first start of this version changes in a cluster at this feature level."""
+    if level >= BASE_LEVEL:
+        return []
+    return [
+        f"the first server of this version raises the feature level from {level} to {BASE_LEVEL}, which ends "
+        "downgrades to versions before 0.6.0 and lets automatic balancing add missing copies: read the upgrade guide"
+    ]
+
+
+def level_blocker(level: int, possible_level: int) -> list[str]:
     """Returns the reasons why this version must not run at this feature level, or an empty list if it may."""
+    if possible_level < BASE_LEVEL:
+        return ["some servers run a version before 0.6.0 (see `magnetar cluster level`): upgrade them to 0.6.0 first"]
     if level <= NEWEST_LEVEL:
         return []
     return [

@@ -20,6 +20,7 @@ from magnetar.ledger.transport.bookie_directory import BookieDirectory
 from magnetar.ledger.transport.bookie_rpc import BookieRpc
 from magnetar.metadata.backends.sqlite import SqliteStore
 from magnetar.metadata.cluster.feature_level import raise_level
+from magnetar.metadata.cluster.instance import read_instance
 from magnetar.metadata.model.codec import DamagedRecord
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.levels import NEWEST_LEVEL
@@ -226,6 +227,10 @@ async def _start(standalone: Standalone, store: SqliteStore, parts: lifecycle.St
             "start without --repair-bookie"
         )
     count = bookie_count(data_dir, standalone.bookies, stamped)
+    if await read_instance(store, keyspace):
+        # No server of an older version can join, because the metadata store is in this process. A store without a
+        # cluster stays empty, because it may be the replacement of a lost one.
+        await raise_level(store, keyspace, NEWEST_LEVEL)
     bookies = await _start_bookies(standalone, count, store, keyspace, registry, parts)
 
     def connect(registration: BookieRegistration) -> BookieRpc:
@@ -239,15 +244,12 @@ async def _start(standalone: Standalone, store: SqliteStore, parts: lifecycle.St
         workers.start()
         parts.push(f"repair by {bookie.id}", workers.stop)
 
-    # The feature level can be raised at once. No broker of an older version can join, because the metadata store is in
-    # this process.
-    await raise_level(store, keyspace, NEWEST_LEVEL)
     security = await _security(standalone, store, keyspace, registry, parts)
     settings = await with_cluster_defaults(_broker_settings(standalone, count, security), store, keyspace)
     certificate = security.certificate if security else await own_certificate("broker", settings, registry, parts)
     if security is not None:
         trust_clients(security.certificate, settings)
-    copied = await with_barrier(settings, store, keyspace, directory, parts)
+    copied = await with_barrier(settings, store, keyspace, directory)
     kafka = kafka_server(settings, copied, keyspace, registry, certificate)
     pulsar = pulsar_server(settings, registry, certificate, is_standalone=True)
     broker = await Broker.start(

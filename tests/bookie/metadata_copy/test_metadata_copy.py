@@ -209,18 +209,6 @@ async def test_a_damaged_copy_is_never_served_and_is_listed_again(bookies, metad
     await copy.close()
 
 
-async def test_no_copy_is_written_below_the_feature_level(bookies, metadata, keyspace, tmp_path):
-    await metadata.txn([], [Put(keyspace.instance(), b"old"), Put(keyspace.level(), b"9")])
-    copy = RocksCopyStore(tmp_path)
-    bookie = await bookies.start(copy=copy)
-    assert (await bookie.metadata_copy.describe()).problem
-    assert not (tmp_path / FOLDER).exists()
-    await metadata.txn([], [Put(keyspace.level(), b"10")])
-    await change(metadata, bookie, a=b"1")
-    await bookie.stop()
-    await copy.close()
-
-
 async def test_a_bookie_that_cannot_write_its_copy_says_so_and_still_frees_space(bookies, metadata, keyspace, writer):
     class FullDisk(MemoryCopyStore):
         def write(self, rows):

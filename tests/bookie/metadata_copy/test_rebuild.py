@@ -21,7 +21,6 @@ from magnetar.metadata.cluster.instance import join_cluster
 from magnetar.metadata.cluster.shards import ShardMetadata
 from magnetar.metadata.model.access_codec import encode_mode
 from magnetar.metadata.model.access_records import AccessMode
-from magnetar.metadata.model.levels import METADATA_COPY
 from magnetar.metadata.store import MetadataUnavailable, Put
 from magnetar.node.certificates import new_authority
 from magnetar.node.settings import BookieSettings
@@ -52,7 +51,7 @@ class CopiedCluster(Cluster):
         directory, plain = self.new_directory(), self.store
         await directory.start()
         self._directories.append(directory)
-        self.store = self.barrier = BarrierStore(plain, KEYSPACE, directory, 2, {METADATA_COPY})
+        self.store = self.barrier = BarrierStore(plain, KEYSPACE, directory, 2)
         await self.barrier.start()
         self.broker = await self.start_broker(segment_bytes=SEGMENT_BYTES, **settings)
         self.store = plain

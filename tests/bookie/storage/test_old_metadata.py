@@ -10,7 +10,6 @@ from magnetar.bookie.storage.cookies import BookieStartError
 from magnetar.bookie.storage.entry_store import WATERMARK
 from magnetar.bookie.storage.watermark import Seen, decode_seen, encode_seen
 from magnetar.metadata.cluster.backup_task import back_up, restore
-from magnetar.metadata.cluster.instance import cluster_instance
 from magnetar.metadata.store import DeletePrefix, MetadataStore, Put, RangeResult
 from testing.broker_world import eventually
 from testing.faulty_store import FaultyStore, deliver, lose_reply
@@ -118,13 +117,6 @@ async def test_neither_a_stale_read_nor_deleted_keys_end_the_bookie(bookies, met
     await bookie.stop()
     assert not bookies.crashes.messages
     assert not (await metadata.range("/")).items
-
-
-async def test_nothing_is_stored_below_the_feature_level(bookies, metadata, keyspace):
-    await cluster_instance(metadata, keyspace)
-    await metadata.txn([], [Put(keyspace.level(), b"7")])
-    await (await bookies.start(refuses_old_metadata=True)).stop()
-    assert (await metadata.get(keyspace.watermark("bookie0")), bookies.store.meta.get(WATERMARK)) == (None, None)
 
 
 def test_the_stored_bytes_do_not_change() -> None:

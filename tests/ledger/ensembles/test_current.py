@@ -182,9 +182,8 @@ def test_a_slow_bookie_keeps_its_writes_if_it_is_the_only_one_in_its_rack():
     assert not model.moves
 
 
-@pytest.mark.parametrize("reports", [True, False])
-def test_a_cordoned_bookie_gets_nothing_while_others_can_take_it(reports):
-    model = Model(bookies(4, reports=reports), [LIGHT]).run(5)
+def test_a_cordoned_bookie_gets_nothing_while_others_can_take_it():
+    model = Model(bookies(4), [LIGHT]).run(5)
     model.shards[0].offered = 0
     model.bookies["bookie1"].cordoned = True
 
@@ -227,12 +226,6 @@ def test_policies_keep_their_rules(offered):
                 2 if replicas.ensemble_size > 3 else len(members)
             )
     assert len(in_use(model)) == 12 if offered is HEAVY else len(in_use(model)) <= 6
-
-
-def test_with_an_older_bookie_each_ledger_draws_its_own():
-    model = Model([*bookies(8), Bookie("older", "c", reports=False)], [LIGHT]).run(5)
-
-    assert len(in_use(model)) == 9
 
 
 def test_a_cursor_ledger_follows_its_messages():

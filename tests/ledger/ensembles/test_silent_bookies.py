@@ -40,10 +40,10 @@ def test_a_ledger_stays_if_the_only_other_bookie_is_silent(reason, seed):
     assert reasons_for_moves(bookies, seed, is_silent=True, slow=slow) == set()
 
 
-def test_a_late_response_of_an_older_bookie_that_has_left_does_not_turn_the_placement_off():
+def test_a_late_response_of_a_bookie_that_has_left_is_ignored():
     class Bookies:
         def __init__(self):
-            self.names, self.probes = ["older", "newer"], {}
+            self.names, self.probes = ["gone", "staying"], {}
 
         def registered(self):
             return [Bookie(name).registration() for name in self.names]
@@ -63,9 +63,9 @@ def test_a_late_response_of_an_older_bookie_that_has_left_does_not_turn_the_plac
         placement = CurrentEnsemblesTask(bookies, random.Random(1), SEGMENT_BYTES, EnsembleMetrics(CollectorRegistry()))
         running = asyncio.create_task(placement.run())
         await asyncio.sleep(0)
-        bookies.names.remove("older")
-        bookies.probes["newer"].set_result(LacResult(EntryOutcome.PROVABLY_NOT, load=CALM))
-        bookies.probes["older"].set_result(LacResult(EntryOutcome.PROVABLY_NOT))
+        bookies.names.remove("gone")
+        bookies.probes["staying"].set_result(LacResult(EntryOutcome.PROVABLY_NOT, load=CALM))
+        bookies.probes["gone"].set_result(LacResult(EntryOutcome.PROVABLY_NOT, load=CALM))
         await asyncio.sleep(0)
         running.cancel()
         return placement.core.conditions
@@ -73,4 +73,4 @@ def test_a_late_response_of_an_older_bookie_that_has_left_does_not_turn_the_plac
     conditions = asyncio.run(respond_late())
 
     assert conditions.are_known
-    assert list(conditions.loads()) == ["newer"]
+    assert list(conditions.loads()) == ["staying"]

@@ -399,18 +399,18 @@ async def test_a_restore_names_the_schedules_that_can_lose_waiting_messages(stor
 
 
 @pytest.mark.parametrize(
-    ("age_s", "free_bytes", "level", "is_refused"),
-    [(1499, 50, NEWEST_LEVEL, False), (1500, 50, NEWEST_LEVEL, True), (1, 10, NEWEST_LEVEL, True), (1, 50, 9, True)],
+    ("age_s", "free_bytes", "is_refused"),
+    [(1499, 50, False), (1500, 50, True), (1, 10, True)],
 )
 async def test_compacted_topics_are_restored_without_a_question_while_bookies_keep_their_ledgers(
-    stores, tmp_path, age_s, free_bytes, level, is_refused
+    stores, tmp_path, age_s, free_bytes, is_refused
 ):
     old, new = stores
     await fill(old)
     topic, _ = new_topic("public/default/t", [7], 1)
     topic = replace(topic, policy=replace(topic.policy, keeping=RetentionPolicy(cleanup=Cleanup.COMPACT)))
     bookie = BookieRegistration("k0", "host:1", disk_free_bytes=free_bytes, disk_total_bytes=100, keep_deleted_s=1500)
-    await old.txn([], [Put(KEYS.topic(topic.topic), encode_topic(topic)), Put(KEYS.level(), encode_counter(level))])
+    await old.txn([], [Put(KEYS.topic(topic.topic), encode_topic(topic))])
     await old.txn([], [Put(KEYS.bookie("k0"), encode_bookie(bookie), (await old.grant_lease(60)).lease_id)])
     file = await copied(old, tmp_path / "backup")
     with pytest.raises(BackupError, match="--accept-loss") if is_refused else nullcontext():

@@ -142,9 +142,7 @@ async def test_a_round_starts_after_the_delay_and_an_even_cluster_causes_no_writ
     assert (await world.store.range(KEYS.level())).revision == revision
 
 
-@pytest.mark.parametrize(
-    "change", [Delete(KEYS.balancing()), Put(KEYS.level(), b"7"), Put(KEYS.election("successor"), b"")]
-)
+@pytest.mark.parametrize("change", [Delete(KEYS.balancing()), Put(KEYS.election("successor"), b"")])
 async def test_an_upgraded_cluster_and_a_replaced_balancer_start_nothing(world: World, change: Operation) -> None:
     await world.write(change)
     for now_s in (0, DELAY_S):
@@ -345,7 +343,7 @@ async def test_a_failed_cancellation_is_repeated_even_after_the_delay(world: Wor
 
 
 ADDING = "MOVING: 40 segments with fewer copies than the policy demands"
-TWO_COPIES = Promises({1: Replicas(2, 2, 2)}, is_enabled=True)
+TWO_COPIES = Promises({1: Replicas(2, 2, 2)})
 
 
 async def test_copies_are_added_after_an_operators_rebalance_but_not_after_a_cancellation(world: World) -> None:
@@ -363,6 +361,6 @@ async def test_copies_are_added_after_an_operators_rebalance_but_not_after_a_can
 async def test_a_round_stops_adding_copies_when_the_policy_is_lowered_again(world: World) -> None:
     world.promises = TWO_COPIES
     assert await world.after() == ADDING
-    world.promises = Promises({1: Replicas(1, 1, 1)}, is_enabled=True)
+    world.promises = Promises({1: Replicas(1, 1, 1)})
     await world.after(1)
     assert (await world.requests.current()).operation.state is OperationState.CANCELLED

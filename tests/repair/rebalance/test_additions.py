@@ -33,7 +33,7 @@ from testing.repair_world import MIB, RepairWorld, closed_ledger
 from testing.snapshots import DISK, REVISION, bookie, ledger, snapshot
 
 THREE = Replicas(3, 3, 2)
-PROMISED = Promises({1: THREE}, is_enabled=True)
+PROMISED = Promises({1: THREE})
 
 
 def cluster(names: str, *ledgers: LedgerRecord, promises: Promises = PROMISED) -> LedgerSnapshot:
@@ -70,7 +70,6 @@ def test_new_copies_go_to_other_racks_and_then_to_other_hosts() -> None:
     [
         (cluster("ab", ledger(1, "ab")), "no further bookie accepts copies"),
         (cluster("abcd", replace(ledger(1, "abcd"), write_quorum=2)), "striped segments cannot get more copies"),
-        (cluster("abc", ledger(1, "a"), promises=Promises({1: THREE})), "the feature level is too low"),
         (cluster("abc", ledger(1, "a", length=int(0.95 * DISK))), "the other bookies have too little disk space"),
     ],
 )
@@ -81,15 +80,13 @@ def test_a_plan_says_why_it_adds_no_copy(given: LedgerSnapshot, note: str) -> No
 
 
 def test_nothing_is_added_while_the_brokers_disagree_and_nothing_is_ever_removed() -> None:
-    assert not plan(cluster("abc", ledger(1, "a"), promises=Promises({1: THREE}, {1}, True))).moves
-    assert not plan(cluster("abc", ledger(1, "abc"), promises=Promises({1: Replicas(1, 1, 1)}, (), True))).moves
+    assert not plan(cluster("abc", ledger(1, "a"), promises=Promises({1: THREE}, {1}))).moves
+    assert not plan(cluster("abc", ledger(1, "abc"), promises=Promises({1: Replicas(1, 1, 1)}))).moves
 
 
 def test_a_saved_plan_adds_nothing_once_the_policy_is_lowered() -> None:
     given = cluster("abc", ledger(1, "a"))
-    checked = check_moves(
-        replace(given, promises=Promises({1: Replicas(2, 2, 2)}, (), True)), plan(given).moves, REVISION
-    )
+    checked = check_moves(replace(given, promises=Promises({1: Replicas(2, 2, 2)})), plan(given).moves, REVISION)
     assert (len(checked.moves), checked.obsolete) == (1, ["ledger 1: its policy demands no further copy"])
 
 
@@ -97,7 +94,7 @@ def test_a_strict_ledger_never_has_an_ack_quorum_in_one_rack() -> None:
     bookies = [bookie(name, rack=name[0]) for name in ("a1", "a2", "b1", "b2", "c1")]
     strict = replace(ledger(1, ("a1", "b1")), rack_members_max=1, racks=(("a1", "a"), ("b1", "b")))
     record, quorums = strict, []
-    for move in plan(snapshot(bookies, [strict], promises=Promises({1: Replicas(5, 5, 3)}, (), True))).moves:
+    for move in plan(snapshot(bookies, [strict], promises=Promises({1: Replicas(5, 5, 3)}))).moves:
         record = copies.moved(
             replace(record, racks=(*record.racks, (move.target, move.target[0]))), NEW_COPY, move.target
         )
@@ -114,7 +111,7 @@ def test_repeated_plans_give_ledgers_with_replaced_bookies_their_copies(seed: in
     ledgers = [
         ledger(n, *(rng.sample(names, size) for _ in range(rng.randint(1, 5)))) for n, size in enumerate(sizes, 1)
     ]
-    given = cluster(names, *ledgers, promises=Promises({1: Replicas(wanted, wanted, 2)}, (), True))
+    given = cluster(names, *ledgers, promises=Promises({1: Replicas(wanted, wanted, 2)}))
     for _ in range(8):
         given = carried_out(given, tuple(move for move in plan(given).moves if move.wanted))
     for record in given.ledgers:

@@ -33,7 +33,7 @@ from magnetar.repair.rebalance.requests import new_operation
 from testing.snapshots import DISK, REVISION, after, bookie, ledger, snapshot
 
 GIVEN = RoundInput(10**15, 0, 1 << 50)
-PROMISES = Promises({1: Replicas(3, 3, 2)}, is_enabled=True)
+PROMISES = Promises({1: Replicas(3, 3, 2)})
 
 
 def bookies(names, full=()):

@@ -31,7 +31,7 @@ class KeptLedgers:
     """The garbage collector calls `update`, `select` and `removed` in each pass.
 
     Attributes:
-        save: Stores a record of the bookie, and returns whether it did. It is None below the feature level.
+        save: Stores a record of the bookie, and returns whether it did. Nothing is stored while it is None.
         find_origins: Is None if the bookie has no history of the metadata.
         erasures: The requested erasures, by topic.
         given_up_us: The latest time of a ledger that was given up although a restore could have used it.

@@ -27,12 +27,10 @@ from magnetar.bookie.metadata_copy.store import CopyFailed, CopyStore, Table
 from magnetar.bookie.metadata_copy.versions import Frozen, Record, Update, number_in_copy, read_header, value_in_copy
 from magnetar.bookie.metadata_copy.watching import CopyWatch, Diverged, Interrupted, digest_of
 from magnetar.metadata import listing
-from magnetar.metadata.cluster.feature_level import read_level
 from magnetar.metadata.cluster.instance import ForeignStore
 from magnetar.metadata.cluster.linearizable import compare_with_present, read_present
 from magnetar.metadata.model.codec import DamagedRecord, decode_counter, decode_repair, encode_text
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.model.levels import FEATURE_LEVELS, METADATA_COPY
 from magnetar.metadata.model.undo import decode_undo
 from magnetar.metadata.store import Change, KeyValue, MetadataError, MetadataStore, MetadataUnavailable
 from magnetar.v1.bookie_pb2 import CopyHeader
@@ -105,7 +103,6 @@ class CopyFollower:
         self._loop = asyncio.get_running_loop()
         self._restore_id = ""
         self._header = CopyHeader()
-        self._is_enabled = False
         self._must_list = False
         self._failure = ""
         self._problem = ""
@@ -134,7 +131,7 @@ class CopyFollower:
             return self.revision
         reached: asyncio.Future[None] = self._loop.create_future()
         self._waiters[reached] = revision
-        late = self._loop.call_later(TOUCH_AFTER_S if self._is_enabled else 0, self._want, revision)
+        late = self._loop.call_later(TOUCH_AFTER_S, self._want, revision)
         if self._watch is not None:
             self._watch.hurry()
         try:
@@ -159,8 +156,6 @@ class CopyFollower:
 
         A bookie whose copy has failed passes. It must be able to free space, and a rebuild counts it as missing.
         """
-        if not await self._read_enabled():
-            return
         present = (await compare_with_present(self._metadata, self._keyspace)).revision
         if self._failure:
             self._collected_at = present
@@ -184,7 +179,7 @@ class CopyFollower:
             return [f"the bookie has no usable copy of the metadata, so it cannot help a rebuild: {self._failure}"]
         if self._problem:
             return [self._problem]
-        if self._is_enabled and not self.revision and self._loop.time() > self._unusable_since_s + NOTICE_AFTER_S:
+        if not self.revision and self._loop.time() > self._unusable_since_s + NOTICE_AFTER_S:
             return ["the bookie has no current copy of the metadata yet: check its connection to the metadata store"]
         return []
 
@@ -213,9 +208,6 @@ class CopyFollower:
                 await self._discard(str(failure))
 
     async def _follow(self) -> None:
-        while not await self._read_enabled():
-            self._check_due.clear()
-            await _wait(self._check_due, CHECK_S)
         await self._check_store()
         self._header = await self._copy.run(read_header)
         if self._header.instance_id not in ("", self._instance_id):
@@ -228,11 +220,6 @@ class CopyFollower:
             await self._watch_from(*await self._list())
         else:
             await self._watch_from(header.last_revision, 0)
-
-    async def _read_enabled(self) -> bool:
-        if not self._is_enabled and await read_level(self._metadata, self._keyspace) >= FEATURE_LEVELS[METADATA_COPY]:
-            self._is_enabled, self._unusable_since_s = True, self._loop.time()
-        return self._is_enabled
 
     async def _check_store(self) -> None:
         """Raises ForeignStore if the copy must not follow the store."""

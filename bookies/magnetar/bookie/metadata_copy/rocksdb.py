@@ -1,7 +1,7 @@
 """Stores a copy of the metadata in a small RocksDB database of its own, beside the entry store.
 
-A failure of this database therefore never stops the bookie. The database is created by the first write, so a cluster
-below the feature level has none. It needs about 8 MiB of memory, whatever its size.
+A failure of this database therefore never stops the bookie. The database is created by the first write. It needs
+about 8 MiB of memory, whatever its size.
 """
 
 import asyncio

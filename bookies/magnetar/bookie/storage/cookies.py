@@ -67,8 +67,8 @@ LOST_METADATA = (
 )
 OLD_METADATA = (
     "the metadata is older than this bookie's data, as after a return to a snapshot: empty the store and run `magnetar "
-    "cluster restore --from-bookies`, or below feature level 10 stop all brokers and bookies, run `magnetar cluster "
-    "backup`, and restore that file into an empty store with `magnetar cluster restore`"
+    "cluster restore --from-bookies`, or if the bookies have no copy of it, stop all brokers and bookies, run "
+    "`magnetar cluster backup`, and restore that file into an empty store with `magnetar cluster restore`"
 )
 
 log = structlog.get_logger("magnetar.bookie")

@@ -3,7 +3,7 @@
 | family | contents |
 |---|---|
 | `generations-0`, `generations-1`, `copies`, `runs` | the entries and their index (`generations/keys.py`) |
-| `entries` | the entries from before the feature level `generations` (`ledger_order.py`) |
+| `entries` | the entries that older versions have stored (`ledger_order.py`) |
 | `ledgers` | for each `ledger_id u64`, the ledger's mark |
 | `meta` | the bookie's identity, and the ledger id below which the store is incomplete, under text keys |
 

@@ -1,6 +1,6 @@
 """The entries that are stored in the order of their ledgers, in the column family `entries`.
 
-This is the only layout below the feature level `generations`. Afterwards, the family gets no new entries, and empties
+Older versions stored this layout. Once a store has generations, the family gets no new entries, and empties
 as its ledgers are deleted or moved. The key is `ledger_id u64 | entry_id u64`, big-endian. Large entries are in blob
 files, which RocksDB can rewrite only in the order of their age.
 """

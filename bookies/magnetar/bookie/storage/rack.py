@@ -5,9 +5,7 @@ from collections.abc import AsyncIterator
 from magnetar.bookie.storage.cookies import BookieStartError
 from magnetar.bookie.storage.entry_store import EntryStore, GroupWrites
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
-from magnetar.metadata.cluster.feature_level import read_level
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.model.levels import FEATURE_LEVELS, PLACEMENT
 from magnetar.metadata.model.records import LedgerRecord
 from magnetar.metadata.store import MetadataStore
 
@@ -26,8 +24,7 @@ async def check_rack(
     """
     if entries.meta.get(_RACK, b"") == rack.encode():
         return
-    may_be_strict = await read_level(metadata, keyspace) >= FEATURE_LEVELS[PLACEMENT]
-    if may_be_strict and (await metadata.range(keyspace.index_prefix(bookie_id), limit=1)).items:
+    if (await metadata.range(keyspace.index_prefix(bookie_id), limit=1)).items:
         async for ledger in _ledgers(ClusterRecords(metadata, keyspace)):
             recorded = dict(ledger.racks).get(bookie_id, rack)
             if recorded != rack and bookie_id in ledger.roles():

@@ -21,12 +21,10 @@ import structlog
 
 from magnetar.bookie.storage.cookies import OLD_METADATA
 from magnetar.bookie.storage.entry_store import WATERMARK, EntryStore
-from magnetar.metadata.cluster.feature_level import read_level
 from magnetar.metadata.cluster.instance import ForeignStore
 from magnetar.metadata.cluster.linearizable import READS_MAX, compare_with_present, read_present
 from magnetar.metadata.model.codec import DamagedRecord, decode_counter, decode_text, encode_counter
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.model.levels import FEATURE_LEVELS, STAMPS
 from magnetar.metadata.model.records import Cookie
 from magnetar.metadata.store import Compare, MetadataError, MetadataStore, MetadataUnavailable, Put, unchanged
 
@@ -117,7 +115,6 @@ class Watermark:
         self._save = save
         self._is_full = is_full
         self._key = keyspace.watermark(cookie.bookie_id)
-        self._is_enabled = False
         self._due = asyncio.Event()
 
     def increase_soon(self) -> None:
@@ -154,9 +151,6 @@ class Watermark:
     async def _increase(self) -> bool:
         """Returns False if the attempt has to be repeated."""
         stored, conditions = await self._compare()
-        if not self._is_enabled and await read_level(self._metadata, self._keyspace) < FEATURE_LEVELS[STAMPS]:
-            return True
-        self._is_enabled = True
         if self._is_full():
             return False
         # The last increase may have reached only the store. A second one like it would look like a snapshot.

@@ -50,7 +50,6 @@ class Conditions:
 
     Attributes:
         silent: The bookies that did not respond to their last probe.
-        older: The bookies whose version reports no load.
         slow: The slow bookies, as of the last call of `update`.
         saturated: The saturated bookies, as of that call.
         needs_tests: Whether a verdict depends on the small commits of bookies that may have none of their own.
@@ -59,7 +58,6 @@ class Conditions:
     def __init__(self) -> None:
         self._bookies: dict[str, _Bookie] = {}
         self.silent: set[str] = set()
-        self.older: set[str] = set()
         self.slow: set[str] = set()
         self.saturated: set[str] = set()
         self.needs_tests = False
@@ -67,7 +65,7 @@ class Conditions:
     @property
     def are_known(self) -> bool:
         """Whether the broker would notice a saturated bookie."""
-        return bool(self._bookies) and not self.older
+        return bool(self._bookies)
 
     @property
     def avoided(self) -> set[str]:
@@ -84,20 +82,15 @@ class Conditions:
     def loads(self) -> dict[str, DiskLoad]:
         return {name: bookie.load for name, bookie in self._bookies.items()}
 
-    def responded(self, name: str, load: DiskLoad | None, round_trip_s: float) -> None:
+    def responded(self, name: str, load: DiskLoad, round_trip_s: float) -> None:
         self.silent.discard(name)
-        if load is None:
-            self.older.add(name)
-            self._bookies.pop(name, None)
-            return
-        self.older.discard(name)
         bookie = self._bookies.setdefault(name, _Bookie(load))
         bookie.load = load
         bookie.round_trips_s.append(round_trip_s)
 
     def keep_only(self, names: Collection[str]) -> None:
         self._bookies = {name: bookie for name, bookie in self._bookies.items() if name in names}
-        for some in (self.silent, self.older, self.slow, self.saturated):
+        for some in (self.silent, self.slow, self.saturated):
             some.intersection_update(names)
 
     def update(self, now: float) -> None:

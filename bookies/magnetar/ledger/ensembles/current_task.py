@@ -176,7 +176,7 @@ class CurrentEnsemblesTask:
         self.core.follow(registered)
         if all(bookie.bookie_id != name for bookie in registered):
             return  # The bookie has left, and no later probe would correct this result.
-        if result.outcome is EntryOutcome.UNKNOWN:
+        if result.outcome is EntryOutcome.UNKNOWN or result.load is None:
             self.core.conditions.silent.add(name)
         else:
             self.core.conditions.responded(name, result.load, future.get_loop().time() - began)

@@ -9,7 +9,7 @@ from magnetar.ledger.transport.probe import NO_LEDGER
 
 PAUSE_S = 0.01
 RETRY_S = 1.0
-"""The pause after a call has failed, or an older bookie has ignored the report."""
+"""The pause after a call has failed."""
 
 
 class TrafficReports:

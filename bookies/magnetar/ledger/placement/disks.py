@@ -39,11 +39,10 @@ def used_share(bookie: BookieRegistration, added_bytes: int = 0) -> float | None
 
 
 def file_systems(bookies: Mapping[str, BookieRegistration]) -> list[list[str]]:
-    """Groups the bookies that share a file system. For older bookies, this is guessed from the host and the size."""
-    groups: dict[object, list[str]] = {}
+    """Groups the bookies that share a file system."""
+    groups: dict[str, list[str]] = {}
     for name, bookie in bookies.items():
-        guess = bookie.address.rpartition(":")[0], bookie.disk_total_bytes
-        groups.setdefault(guess if bookie.disk_stored_bytes is None else bookie.disk_id or name, []).append(name)
+        groups.setdefault(bookie.disk_id or name, []).append(name)
     return list(groups.values())
 
 
@@ -54,7 +53,7 @@ def disks_of(bookies: Mapping[str, BookieRegistration], held: Mapping[str, int])
     just as full after segments have moved away, and would give up more of them.
 
     Args:
-        held: The size of each bookie's ledgers, which stands in for the size of an older bookie's files.
+        held: The size of each bookie's ledgers, which stands in for the size of its files if it reports none.
     """
     if any(bookie.disk_total_bytes <= 0 for bookie in bookies.values()):
         return dict.fromkeys(bookies, Disk(1))

@@ -21,12 +21,10 @@ class Promises:
         by_shard: The replicas of each shard. A shard that is missing here demands none.
         undecided: The shards that inherit the brokers' default, if the brokers disagree about it or none is running.
             They get no further copies, because those could never be removed again.
-        is_enabled: Whether the cluster's feature level allows adding copies.
     """
 
     by_shard: Mapping[int, Replicas] = field(default_factory=dict)
     undecided: Collection[int] = frozenset()
-    is_enabled: bool = False
 
     def missing(self, shard_id: int, write_quorum: int) -> int:
         """Returns how many copies a ledger of the shard lacks if it has this write quorum."""
@@ -35,7 +33,7 @@ class Promises:
 
     def to_add(self, record: LedgerRecord) -> Replicas | None:
         """Returns the replicas of the ledger's policy if a copy should be added to the closed ledger, or else None."""
-        is_possible = self.is_enabled and not record.is_striped and record.shard_id not in self.undecided
+        is_possible = not record.is_striped and record.shard_id not in self.undecided
         return (
             self.by_shard[record.shard_id]
             if is_possible and self.missing(record.shard_id, record.write_quorum)
@@ -45,7 +43,7 @@ class Promises:
     def may_need_copy(self, record: LedgerRecord) -> bool:
         """Returns whether the ledger may get another copy, now or once the brokers' default is known."""
         is_below = record.shard_id in self.undecided or self.missing(record.shard_id, record.write_quorum) > 0
-        return self.is_enabled and is_below and not record.is_striped
+        return is_below and not record.is_striped
 
     def demands_less(self, before: Promises) -> bool:
         """Returns whether copies that were planned for `before` may no longer be wanted."""

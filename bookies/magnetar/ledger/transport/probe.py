@@ -42,7 +42,7 @@ async def probe(bookies: Bookies, bookie_id: str, timeout_s: float) -> tuple[str
 
 
 async def write_rates(bookies: Bookies) -> dict[str, int]:
-    """Returns the bytes per second that each bookie is writing. Silent and older bookies are left out."""
+    """Returns the bytes per second that each bookie is writing. Silent bookies are left out."""
     rates = {}
 
     async def ask(bookie_id: str) -> None:

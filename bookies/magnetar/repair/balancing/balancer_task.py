@@ -21,12 +21,10 @@ import structlog
 from magnetar.ledger.placement.ensemble import unreachable
 from magnetar.ledger.placement.promises import Promises, ReadPromises, no_promises
 from magnetar.metadata import listing
-from magnetar.metadata.cluster.feature_level import feature_blocker
 from magnetar.metadata.model import balancing
 from magnetar.metadata.model.balancing import BalancingSettings, BalancingState, BalancingStatus
 from magnetar.metadata.model.codec import DamagedRecord
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.model.levels import BALANCING
 from magnetar.metadata.model.records import (
     COPY_BYTES_PER_S,
     NEW_COPY,
@@ -158,7 +156,7 @@ class Balancer:
         """Runs one pass. `now_s` is a monotonic time. Raises MetadataUnavailable or DamagedRecord."""
         self._now_s, keys = now_s, self._keyspace
         found = await self._store.get(keys.balancing())
-        if found is None or await feature_blocker(self._store, keys, BALANCING):
+        if found is None:
             self.report(BalancingStatus(BalancingState.OFF))
             return
         self._settings_revision = found.mod_revision

@@ -102,7 +102,7 @@ def plan_round(snapshot: LedgerSnapshot, given: RoundInput) -> Round:
         found = replace(found, reason="new segments are evening out the bookies")
     full = [name for name in filling(snapshot.bookies) if snapshot.is_counted(name)]
     overfull = _with_excess(whole, full)
-    is_short = whole.shortfall.ledgers > whole.shortfall.striped and snapshot.promises.is_enabled
+    is_short = whole.shortfall.ledgers > whole.shortfall.striped
     del whole  # Keep only one layout in memory.
     promised, snapshot = snapshot, replace(snapshot, promises=Promises())
     if overfull and (moves := _relief(snapshot, given, expiry, overfull)):

@@ -256,8 +256,6 @@ class Draft:
             segments = number_of(len({move.ledger_id for move in added}), "segment")
             yield f"the plan starts with {number_of(len(added), 'new replica')} for {segments} below the policy"
         reasons = self.additions.lacking + Counter({"striped segments cannot get more copies": short.striped})
-        if not self._snapshot.promises.is_enabled and short.ledgers:
-            reasons = Counter({"the feature level is too low (see `magnetar cluster level`)": short.ledgers})
         for reason, ledgers in reasons.most_common():
             remedy = ": create another plan when this one is done" if reason == LIMIT else ""
             yield f"the plan leaves {number_of(ledgers, 'segment')} below the policy, because {reason}{remedy}"

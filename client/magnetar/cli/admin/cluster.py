@@ -253,7 +253,7 @@ def check_rollout(
     Exits with 1 if they cannot, and with 124 if no broker responds.
     """
     with needs_server():
-        from magnetar.roles.process import level_blocker
+        from magnetar.roles.process import level_blocker, level_notices
 
     notices: list[str] = []
 
@@ -262,7 +262,9 @@ def check_rollout(
         notices.extend(one.text for one in (await client.admin.cluster.health()).findings if one.about == "copies")
         if output is Output.table and not found:
             note_crashed(await client.admin.brokers.crashed())
-        return [*found, *level_blocker(await _feature_level(client))]
+        levels = await client.admin.cluster.level()
+        notices.extend(level_notices(levels.level))
+        return [*found, *level_blocker(levels.level, levels.possible_level)]
 
     try:
         obstacles = run_with_client(server, timeout, body)
@@ -274,20 +276,6 @@ def check_rollout(
         else:
             findings = [*(("obstacle", obstacle) for obstacle in obstacles), *(("notice", text) for text in notices)]
             emit_facts([("allowed", not obstacles), *findings])
-
-
-async def _feature_level(client: Client) -> int:
-    """Returns the cluster's feature level, even if the broker is too old to report it."""
-    from magnetar.client import MagnetarError
-
-    try:
-        return (await client.admin.cluster.level()).level
-    except MagnetarError as error:
-        # Brokers of the first release lack this call. The level cannot be raised while such a broker is running, so the
-        # cluster must still be at the first level.
-        if "status=`UNIMPLEMENTED`" in str(error):
-            return 1
-        raise
 
 
 @app.command()

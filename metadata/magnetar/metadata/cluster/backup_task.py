@@ -56,7 +56,6 @@ from magnetar.metadata.model.codec import (
     parse_record,
 )
 from magnetar.metadata.model.keyspace import CLUSTERS_PREFIX, COUNTER_LEDGER, Keyspace, cluster_of
-from magnetar.metadata.model.levels import FEATURE_LEVELS, UNDO
 from magnetar.metadata.model.records import (
     IDS_SKIPPED,
     JOINED_LATER,
@@ -212,20 +211,19 @@ async def back_up(
 async def _kept_periods(store: Snapshots, keyspace: Keyspace) -> tuple[int, int]:
     """Returns the seconds for which all bookies are set to keep deleted data, and the period to record in a backup.
 
-    The second is 0 if a bookie's disk is too full to keep deleted data, or if an earlier release may read the backup.
+    The second is 0 if a bookie's disk is too full to keep deleted data.
     """
     try:
         bookies = [
             decode_bookie(item.value) async for page in store.snapshot(keyspace.bookies_prefix()) for item in page.items
         ]
-        repair, level = await store.get(keyspace.repair()), await store.get(keyspace.level())
+        repair = await store.get(keyspace.repair())
         of_cluster_s = 0 if repair is None else decode_repair(repair.value).keep_deleted_s
-        is_enabled = level is not None and decode_counter(level.value) >= FEATURE_LEVELS[UNDO]
     except DamagedRecord:
         return 0, 0
     kept_s = max(of_cluster_s, min((one.keep_deleted_s for one in bookies), default=0))
     has_space = all(one.disk_free_bytes >= (1 - KEEPS_DELETED_BELOW) * one.disk_total_bytes for one in bookies)
-    return kept_s, kept_s if is_enabled and has_space else 0
+    return kept_s, kept_s if has_space else 0
 
 
 def _destination(file: Path) -> Path:

@@ -4,14 +4,22 @@ import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 
+import structlog
+
 from magnetar.metadata import listing
 from magnetar.metadata.model.codec import decode_bookie, decode_broker, decode_counter, encode_counter
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.model.levels import FEATURE_LEVELS, FIRST_LEVEL, NEWEST_LEVEL, Versions
+from magnetar.metadata.model.levels import BASE_LEVEL, FEATURE_LEVELS, FIRST_LEVEL, NEWEST_LEVEL, Versions
 from magnetar.metadata.store import MetadataError, MetadataStore, MetadataUnavailable, Put, unchanged
 
 RAISE_ATTEMPTS = 8
 READ_INTERVAL_S = 5.0
+
+log = structlog.get_logger("magnetar.metadata")
+
+
+class ClusterTooOld(MetadataError):
+    """A registered server does not support the lowest level at which this version runs."""
 
 
 class ClusterTooNew(MetadataError):
@@ -53,8 +61,7 @@ async def read_versions(store: MetadataStore, keyspace: Keyspace) -> Versions:
 async def feature_blocker(store: MetadataStore, keyspace: Keyspace, feature: str) -> str:
     """Returns why the cluster cannot use a feature and how to fix that, or "" if it can.
 
-    An example of a feature is `levels.ELASTIC`, for splits and merges. Call this before starting anything that older
-    versions would not understand. Raises MetadataUnavailable.
+    Call this before starting anything that older versions would not understand. Raises MetadataUnavailable.
     """
     return (await read_versions(store, keyspace)).obstacle(feature)
 
@@ -73,6 +80,33 @@ async def raise_level(store: MetadataStore, keyspace: Keyspace, level: int) -> N
         if (await store.txn([still], [Put(key, encode_counter(level))])).succeeded:
             return
     raise MetadataError(f"too many concurrent changes to the cluster's feature level: try again (key=`{key}`)")
+
+
+async def establish_base_level(store: MetadataStore, keyspace: Keyspace) -> None:
+    """Raises an older cluster to the base level. A server calls this before it stores anything.
+
+    The registrations are listed before the level is read. So if another server raises the level in between, this one
+    continues. An older server that has passed `check_level` but not yet registered is missed, as it is by an operator's
+    raise. The health check then reports it.
+
+    Raises ClusterTooOld, MetadataUnavailable or MetadataError.
+    """
+    if await read_level(store, keyspace) >= BASE_LEVEL:
+        return
+    versions = await read_versions(store, keyspace)
+    if versions.level >= BASE_LEVEL:
+        return
+    if old := versions.oldest(BASE_LEVEL):
+        raise ClusterTooOld(
+            f"{old} runs a version before 0.6.0, which cannot share a cluster with this one: upgrade all servers to "
+            f"0.6.0 first, or stop them all and wait until their sessions have expired (level=`{versions.level}`)"
+        )
+    await raise_level(store, keyspace, BASE_LEVEL)
+    log.warning(
+        "raised the cluster's feature level, so versions before 0.6.0 can no longer join",
+        old_level=versions.level,
+        new_level=BASE_LEVEL,
+    )
 
 
 class EnabledFeatures:

@@ -5,7 +5,7 @@ The instance id distinguishes clusters that have the same name.
 
 import uuid
 
-from magnetar.metadata.cluster.feature_level import check_level
+from magnetar.metadata.cluster.feature_level import check_level, establish_base_level
 from magnetar.metadata.model.access_codec import encode_mode
 from magnetar.metadata.model.access_records import AccessMode
 from magnetar.metadata.model.balancing import BalancingSettings, encode_settings
@@ -30,7 +30,8 @@ async def join_cluster(
 ) -> str:
     """Returns the cluster's instance id. A missing cluster is created, or gives "" if `may_create` is false.
 
-    Raises ForeignStore, ClusterTooNew or MetadataUnavailable.
+    An older cluster is raised to the base level. Raises ForeignStore, ClusterTooOld, ClusterTooNew or
+    MetadataUnavailable.
 
     Args:
         new_cluster: Whether to create the cluster even if the store holds another cluster.
@@ -47,7 +48,9 @@ async def join_cluster(
             )
     if not may_create and await store.get(keyspace.instance()) is None:
         return ""
-    return await cluster_instance(store, keyspace, is_secure=is_secure)
+    instance = await cluster_instance(store, keyspace, is_secure=is_secure)
+    await establish_base_level(store, keyspace)
+    return instance
 
 
 async def cluster_instance(store: MetadataStore, keyspace: Keyspace, *, is_secure: bool = False) -> str:

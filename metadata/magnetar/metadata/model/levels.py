@@ -14,6 +14,9 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 
 FIRST_LEVEL = 1
+"""The level of a cluster that has none stored."""
+BASE_LEVEL = 12
+"""The lowest level at which this version runs."""
 ELASTIC = "elastic"
 """Shards split and merge while their topic is in use."""
 
@@ -300,6 +303,11 @@ class Versions:
         """Like `too_old`, but for bookies."""
         return sorted(name for name, features in self.bookies.items() if level_known(features, BOOKIE_FEATURES) < level)
 
+    def oldest(self, level: int) -> str:
+        """Names the servers that do not support this level, as in "broker a (and 2 more)", or returns ""."""
+        old = [f"broker {name}" for name in self.too_old(level)] + [f"bookie {n}" for n in self.old_bookies(level)]
+        return f"{old[0]} (and {len(old) - 1} more)" if len(old) > 1 else "".join(old)
+
     def enabled(self) -> list[str]:
         """Returns the features that the cluster's level allows."""
         return [feature for feature, level in FEATURE_LEVELS.items() if level <= self.level]
@@ -307,10 +315,8 @@ class Versions:
     def obstacle(self, feature: str) -> str:
         """Returns why the feature cannot be used and how to fix that, or "" if it can be used."""
         level = FEATURE_LEVELS[feature]
-        for role, old in (("broker", self.too_old(level)), ("bookie", self.old_bookies(level))):
-            if old:
-                more = f" (and {len(old) - 1} more)" if len(old) > 1 else ""
-                return f"{role} {old[0]}{more} runs an older version: upgrade it first"
+        if old := self.oldest(level):
+            return f"{old} runs an older version: upgrade it first"
         if self.level < level:
             return (
                 f"the cluster's feature level is {self.level}, which disables newer features so that a downgrade stays "
