@@ -19,7 +19,8 @@ from magnetar.pulsar.protocol.errors import ErrorCode
 from magnetar.roles.certificates import create_authority
 from testing.broker_fixtures import cluster
 from testing.certificate_files import write_certificate
-from testing.client_certificates import certified, issued
+from testing.client_certificates import by_openssl, certified, issued
+from testing.kafka_acls import group_requests, topic_requests, transaction_requests
 from testing.pulsar import RawClient, Refused, address_of
 from testing.shared_broker import ANY_PORT, shared
 
@@ -51,19 +52,6 @@ async def until_closed(client):
     with suppress(EOFError, OSError):
         while True:
             await client.receive()
-
-
-def by_openssl(folder, subject, *extensions, issuer=None):
-    """Issues a certificate as a company's own tools would. It is both `tls.crt` and `ca.crt` of the folder."""
-    folder.mkdir()
-    command = ["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes"]
-    command += ["-config", "/dev/null", "-subj", subject, "-keyout", folder / "ca.key", "-out", folder / "ca.crt"]
-    command += [word for one in extensions for word in ("-addext", one)]
-    command += ["-CA", issuer / "ca.crt", "-CAkey", issuer / "ca.key"] if issuer else []
-    subprocess.run(command, check=True, capture_output=True)
-    (folder / "tls.key").write_bytes((folder / "ca.key").read_bytes())
-    (folder / "tls.crt").write_bytes((folder / "ca.crt").read_bytes())
-    return folder
 
 
 IS_CA = "basicConstraints=critical,CA:TRUE"
@@ -250,9 +238,44 @@ def test_a_certificate_must_name_one_client(tmp_path):
 
     assert principal("a", "/O=shop", "subjectAltName=URI:spiffe://shop/billing,DNS:a") == "cert:spiffe://shop/billing"
     assert principal("b", "/O=shop", "subjectAltName=DNS:billing.example") == "cert:billing.example"
-    for folder, subject in (("c", "/O=shop"), ("d", "/CN=one/CN=two")):
-        with pytest.raises(TokenProblem, match="does not name one client"):
-            principal(folder, subject)
+    assert principal("c", "/DC=corp/CN=Users/CN=Ann") == "cert:Ann"
+    with pytest.raises(TokenProblem, match="does not name one client"):
+        principal("d", "/O=shop")
+
+
+@pytest.mark.parametrize(("subject", "reason"), [("/CN=new", "cert:new"), ("/O=shop", "does not name one client")])
+async def test_a_certificate_that_allows_nothing_is_denied_in_the_clients_protocol(
+    certified, tmp_path, subject, reason
+):
+    from confluent_kafka import Producer
+
+    folder, errors = by_openssl(tmp_path / "own", subject, issuer=tmp_path / "clients"), []
+    tls = {"security.protocol": "SSL", "ssl.ca.location": str(certified.ca)}
+    own = {"ssl.certificate.location": f"{folder}/tls.crt", "ssl.key.location": f"{folder}/tls.key"}
+    producer = Producer({"bootstrap.servers": certified.kafka_address} | tls | own)
+    producer.produce("app-1", b"v", on_delivery=lambda error, _: errors.append(error.name()))
+    await asyncio.to_thread(producer.flush, 30)
+    assert errors == ["TOPIC_AUTHORIZATION_FAILED"]
+    with pytest.raises(Refused, match=reason) as refused:
+        await (await raw_pulsar(certified, folder)).producer("app-1")
+    assert refused.value.code == ErrorCode.NOT_AUTHORIZED
+    for method in ("Kafka", "Pulsar"):
+        assert any(reason in entry["reason"] for entry in certified.audited(method=method))
+
+
+async def test_a_token_without_a_grant_is_denied_each_kafka_request(shared):
+    kafka = await shared.kafka(await shared.token("new"))
+    assert await kafka.allowed(topic_requests("t") | group_requests("g", "t")) == set()
+    assert await kafka.allowed(transaction_requests("x", "g", "t")) == set()
+
+
+@pytest.mark.parametrize("key", [["ed25519"], ["ec", "-pkeyopt", "ec_paramgen_curve:P-521"]])
+async def test_the_client_names_a_type_of_key_that_grpc_does_not_accept(certified, tmp_path, key):
+    folder = by_openssl(tmp_path / "own", "/CN=app", issuer=tmp_path / "clients", key=key)
+    await (await raw_pulsar(certified, folder)).producer("app-1")
+    with pytest.raises(MagnetarError, match="does not accept this type of key"):
+        async with native(certified, folder) as client:
+            await client.admin.access.whoami()
 
 
 @pytest.mark.parametrize(

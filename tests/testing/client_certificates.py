@@ -1,5 +1,7 @@
 """A shared broker at which clients can log in with certificates."""
 
+import subprocess
+
 import pytest
 
 from magnetar.roles.certificates import create_authority, issue_certificate
@@ -9,6 +11,19 @@ from testing.shared_broker import ANY_PORT, SharedBroker
 def issued(ca_folder, name, days=1):
     issue_certificate(ca_folder, f"client/{name}", [], days, "test")
     return ca_folder / "client" / name
+
+
+def by_openssl(folder, subject, *extensions, issuer=None, key=("ec", "-pkeyopt", "ec_paramgen_curve:P-256")):
+    """Issues a certificate as a company's own tools would. It is both `tls.crt` and `ca.crt` of the folder."""
+    folder.mkdir()
+    command = ["openssl", "req", "-x509", "-newkey", *key, "-nodes"]
+    command += ["-config", "/dev/null", "-subj", subject, "-keyout", folder / "ca.key", "-out", folder / "ca.crt"]
+    command += [word for one in extensions for word in ("-addext", one)]
+    command += ["-CA", issuer / "ca.crt", "-CAkey", issuer / "ca.key"] if issuer else []
+    subprocess.run(command, check=True, capture_output=True)
+    (folder / "tls.key").write_bytes((folder / "ca.key").read_bytes())
+    (folder / "tls.crt").write_bytes((folder / "ca.crt").read_bytes())
+    return folder
 
 
 @pytest.fixture

@@ -55,6 +55,7 @@ class Caller:
         certificates: The PEM certificate of the connection, followed by its intermediate CAs if they are known.
         certificate_serial: The serial number of a client's certificate.
         groups: The principals "group:<name>" of the user's groups at the identity provider.
+        login_problem: Why the verified certificate of the connection has not logged the caller in, or "".
     """
 
     principal: str = ANONYMOUS
@@ -66,15 +67,21 @@ class Caller:
     certificates: bytes = field(default=b"", repr=False, compare=False)
     certificate_serial: str = ""
     groups: tuple[str, ...] = ()
+    login_problem: str = ""
 
     @property
     def is_certified(self) -> bool:
         """Whether the principal is that of a client's certificate."""
         return self.principal.startswith(CERTIFICATE_PREFIX)
 
+    @property
+    def has_credentials(self) -> bool:
+        """Whether the caller has proved a token or a certificate. Such a caller is told why its requests are denied."""
+        return self.principal != ANONYMOUS or bool(self.login_problem)
+
     def logged_in(self, principal: str, ends_us: int, token_id: str = "", groups: tuple[str, ...] = ()) -> Caller:
         """Returns the caller with a new identity. Nothing of an earlier login on the same connection remains."""
-        return replace(self, principal=principal, ends_us=ends_us, token_id=token_id, groups=groups)
+        return replace(self, principal=principal, ends_us=ends_us, token_id=token_id, groups=groups, login_problem="")
 
 
 class Rule(Enum):

@@ -27,17 +27,17 @@ class Holder(NamedTuple):
 def holder_of(chain: bytes) -> Holder:
     """Reads the first certificate of a chain that a handshake has verified. Raises TokenProblem.
 
-    The name is the certificate's common name. A certificate without one needs a single URI, or else a single host.
+    The name is the certificate's common name. Of several, as in `CN=Ann,CN=Users,DC=corp`, it is the most specific one,
+    which is encoded last. A certificate without a common name needs a single URI, or else a single host.
     """
     try:
         facts = facts_of(chain)
     except ValueError:
         raise TokenProblem("the client's certificate cannot be parsed: issue another one") from None
-    names = facts.common_names or facts.identities or facts.hosts
+    names = facts.common_names[-1:] or facts.identities or facts.hosts
     if len(names) != 1 or not 0 < len(names[0]) <= NAME_CHARACTERS_MAX or not names[0].isprintable():
         raise TokenProblem(
-            "the client's certificate does not name one client: issue it with a single common name "
-            f"(serial=`{facts.serial}`)"
+            f"the client's certificate does not name one client: issue it with a common name (serial=`{facts.serial}`)"
         )
     return Holder(CERTIFICATE_PREFIX + names[0], facts.serial, int(facts.ends.timestamp() * 1e6))
 

@@ -9,7 +9,6 @@ import asyncio
 import hashlib
 import http.client
 import math
-import ssl
 import time
 import urllib.error
 import urllib.request
@@ -25,6 +24,7 @@ from prometheus_client import CollectorRegistry, Gauge
 from magnetar.node.authorization import Caller, TokenProblem
 from magnetar.node.rpc import unavailable
 from magnetar.node.tokens import SKEW_S, JwtClaims, JwtRules, VerificationKey, check_signature, claims_of, read_keys
+from magnetar.rpc.trust import trusting
 from magnetar.rpc.version import VERSION
 from magnetar.runtime.supervisor import Supervisor
 
@@ -215,7 +215,7 @@ def _opened(source: str, access: KeysAccess) -> Any:
     if access.token_file:
         headers["Authorization"] = f"Bearer {_token_in(access.token_file)}"
     try:
-        context = ssl.create_default_context(cafile=access.ca_file or None)
+        context = trusting(file=access.ca_file)
     except OSError:
         raise KeysUnreadable(
             f"cannot read certificates from the CA file: name a PEM file (jwt_keys_ca_file=`{access.ca_file}`)"

@@ -263,7 +263,8 @@ class AccessView:
         return sorted(self._tokens.values(), key=lambda token: (token.name, token.created_us, token.token_id))
 
     def _granted(self, caller: Caller, rule: Rule, resource: Resource | None) -> str | None:
-        return self.permissions_of(caller).problem(rule, resource)
+        problem = self.permissions_of(caller).problem(rule, resource)
+        return problem and (caller.login_problem or problem)
 
     # --- authentication ---
 

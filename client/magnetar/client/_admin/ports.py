@@ -1,7 +1,6 @@
 """Checks that the servers of a cluster can reach each other, and that this client can reach the brokers."""
 
 import asyncio
-import ssl
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
@@ -9,6 +8,7 @@ from magnetar.client._transport.bootstrap import Brokers
 from magnetar.rpc.address import is_loopback_address, split_address
 from magnetar.rpc.channel import ChannelTls
 from magnetar.rpc.ports import why_unreachable
+from magnetar.rpc.trust import trusting
 from magnetar.v1 import admin_pb2
 
 CLIENT = "this client"
@@ -53,7 +53,7 @@ async def try_client_ports(
     ports: Sequence[admin_pb2.ServerPort], tls: ChannelTls | None
 ) -> list[admin_pb2.PortAttempt]:
     """Connects to the ports. Their certificates are verified if this client uses TLS."""
-    context = None if tls is None else ssl.create_default_context(cadata=tls.roots.decode("ascii", "ignore"))
+    context = None if tls is None else trusting(tls.roots)
     if context is not None:
         context.set_alpn_protocols(["h2"])
     failures = await asyncio.gather(*(why_unreachable(one.address, context if one.is_tls else None) for one in ports))

@@ -5,7 +5,9 @@ with Python's `ssl` module, which reports the cause.
 """
 
 import asyncio
+import re
 import ssl
+from binascii import a2b_base64
 from pathlib import Path
 
 from magnetar.client._transport.contexts import NamedFile
@@ -13,10 +15,13 @@ from magnetar.client.errors import InvalidArgument
 from magnetar.rpc.address import split_address
 from magnetar.rpc.channel import ChannelTls
 from magnetar.rpc.ports import OTHER_HOST
+from magnetar.rpc.trust import trusting
 
 CA_BYTES_MAX = 4 << 20
 OUT_OF_TIME = frozenset({9, 10})
 """OpenSSL's codes for a certificate that is not valid yet or has expired."""
+GRPC_KEY_TYPES = tuple(map(bytes.fromhex, ("06092a864886f70d010101", "06082a8648ce3d030107", "06052b81040022")))
+"""The DER encodings of the object identifiers of RSA, P-256 and P-384 keys, which are all that gRPC accepts."""
 
 
 def read_roots(file: NamedFile) -> bytes:
@@ -123,6 +128,11 @@ async def _refused_certificate(host: str, port: int, context: ssl.SSLContext, ce
             "for clients with tokens, or name the folder of a certificate with certificate= or --certificate "
             f"({where})"
         )
+    if not _has_key_for_grpc(certificate):
+        return (
+            "gRPC does not accept this type of key: issue the client's certificate with an RSA, P-256 or P-384 key "
+            f"({where} certificate=`{certificate}`)"
+        )
     return (
         "the server does not accept the client's certificate: issue a certificate with the CA of this cluster "
         f"or of its clients, and check the port and the expiry date ({where} certificate=`{certificate}` "
@@ -130,9 +140,15 @@ async def _refused_certificate(host: str, port: int, context: ssl.SSLContext, ce
     )
 
 
+def _has_key_for_grpc(folder: Path) -> bool:
+    """Searches the folder's first certificate for its type of key, because the client has no X.509 library."""
+    found = re.search(rb"-----BEGIN CERTIFICATE-----([^-]+)", (folder / "tls.crt").read_bytes())
+    return found is None or any(key_type in a2b_base64(found[1]) for key_type in GRPC_KEY_TYPES)
+
+
 def _context(tls: ChannelTls | None, certificate: Path | None) -> ssl.SSLContext:
     """Builds an SSL context. Without `tls` it trusts any server, and serves only to detect whether TLS is in use."""
-    context = ssl.create_default_context(cadata=None if tls is None else _text(tls.roots))
+    context = trusting(b"" if tls is None else tls.roots)
     if tls is None:
         context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE

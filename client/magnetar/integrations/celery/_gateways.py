@@ -19,6 +19,7 @@ from urllib.parse import urlencode
 
 from magnetar.integrations.celery._errors import GatewayUnavailable, Refused
 from magnetar.integrations.celery._settings import SUBSCRIPTION, Settings
+from magnetar.rpc.trust import trusting
 
 RESPONSE_S = 35.0
 """How long a response may take. A gateway waits up to 30 seconds for its cluster."""
@@ -217,7 +218,7 @@ def _time_until(end_s: float) -> float:
 @cache
 def _tls_context(ca: str | None) -> ssl.SSLContext:
     try:
-        return ssl.create_default_context(cafile=ca)
+        return trusting(file=ca)
     except OSError as error:
         raise Refused(f"the CA certificate cannot be read: {error} (ca_certs=`{ca}`)") from None
 

@@ -26,6 +26,7 @@ from magnetar.node.rpc import Context, RpcError, unavailable
 from magnetar.node.settings import BrokerSettings, is_every_interface
 from magnetar.rpc.address import split_address
 from magnetar.rpc.ports import CONNECT_S, why_unreachable
+from magnetar.rpc.trust import trusting
 from magnetar.v1 import admin_pb2 as pb
 
 REPORT_S = CONNECT_S + 2.0
@@ -105,10 +106,9 @@ class PortChecks:
 
     def _tls_context(self) -> ssl.SSLContext:
         folder = Path(self._settings.tls_dir)
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        context.set_alpn_protocols(["h2"])
         try:
-            context.load_verify_locations(folder / "ca.crt")
+            context = trusting(file=folder / "ca.crt")
+            context.set_alpn_protocols(["h2"])
             context.load_cert_chain(folder / "tls.crt", folder / "tls.key", password="")
         except OSError as error:
             raise unavailable(f"the broker cannot read its certificate: check tls_dir (cause=`{error}`)") from None

@@ -10,6 +10,7 @@ import socket
 import ssl
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import replace
 from math import inf
 from typing import Any, cast
 
@@ -24,6 +25,7 @@ from magnetar.rpc.address import split_address
 from magnetar.rpc.listening import bindable
 from magnetar.runtime.supervisor import Supervisor
 from magnetar.runtime.tasks import TaskSet
+from magnetar.v1 import common_pb2
 
 BACKLOG = 1024
 FIRST_BYTE_S = 30.0
@@ -66,8 +68,11 @@ def with_certificate(caller: Caller, transport: asyncio.BaseTransport, authorize
     A client with an unusable certificate stays anonymous, because it may still log in with a token.
     """
     if certificate := _certificate_of(transport):
-        with suppress(RpcError):
+        try:
             return authorizer.certified(caller, ssl.DER_cert_to_PEM_cert(certificate).encode())
+        except RpcError as refused:
+            if refused.reason == common_pb2.ERROR_REASON_UNAUTHENTICATED:
+                return replace(caller, login_problem=refused.message)
     return caller
 
 
@@ -191,7 +196,7 @@ class ClientPort:
         """Sets up a connection, and counts it against the limits until it is closed."""
         protocol, uses_tls = None, False
         try:
-            if (connected := await self._connect(client)) is not None:
+            if (connected := await self._connect(client, host)) is not None:
                 protocol, uses_tls = connected
                 if uses_tls:
                     self._limits.finish_handshake()
@@ -201,7 +206,7 @@ class ClientPort:
                 self._certified.pop(protocol, None)
             self._limits.release(host, uses_tls=uses_tls)
 
-    async def _connect(self, client: socket.socket) -> tuple[ClientConnection, bool] | None:
+    async def _connect(self, client: socket.socket, host: str) -> tuple[ClientConnection, bool] | None:
         """Returns the connection and whether it uses TLS, or None if the socket has been closed."""
         try:
             for level, option, value in SOCKET_OPTIONS:
@@ -217,13 +222,13 @@ class ClientPort:
             elif first == TLS_RECORD:
                 return await self._attach(client, PortKind.CLIENTS, self._context()), True
             elif first:
-                self._log.warning(
-                    f"rejected a {self._protocol} client that does not use TLS", client=client.getpeername()[0]
-                )
+                self._log.warning(f"rejected a {self._protocol} client that does not use TLS", client=host)
             client.close()
         except (OSError, TimeoutError) as error:
             self._log.info(
-                f"a {self._protocol} client did not finish connecting", problem=str(error) or "the client sent nothing"
+                f"a {self._protocol} client did not finish connecting",
+                client=host,
+                problem=str(error) or "the client sent nothing",
             )
             client.close()
         except asyncio.CancelledError:

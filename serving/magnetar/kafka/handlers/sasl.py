@@ -1,8 +1,8 @@
 """Authenticates Kafka clients with the cluster's tokens, or with the passwords of SCRAM users.
 
 A client selects a mechanism and sends one or two messages. From then on, its requests have the permissions of its
-token. The client may reauthenticate on the same connection before the token expires. A client that remains without
-permission for any topic is disconnected (see `network/connection.py`).
+token. The client may reauthenticate on the same connection before the token expires. A client that needs a login and
+has none is disconnected (see `network/connection.py`).
 """
 
 import secrets

@@ -5,8 +5,8 @@
 2. A response is sent once all earlier responses have been sent. While the client is not reading, no further requests
    are handled.
 3. A malformed request closes the connection, because the bytes after it cannot be interpreted.
-4. A client without permission for any topic must authenticate within `LOGIN_S`, using only small requests. The broker
-   responds to no other requests from such a client.
+4. If anonymous clients have no permissions, a client must authenticate within `LOGIN_S`, using only small requests.
+   The broker responds to no other requests until then. Afterwards, it denies each request that no grant allows.
 """
 
 import asyncio
@@ -336,7 +336,7 @@ class ConnectionProtocol(ClientConnection):
             return
         self._admit()
         if self._login_deadline is not None and header.key not in BEFORE_LOGIN:
-            self.disconnect("the client has no permission for any topic: set its security.protocol and its token")
+            self.disconnect("the client has not logged in: set its security.protocol and its token")
             return
         self._handled = header.key
         self._metrics.requests[header.key].inc()

@@ -13,7 +13,7 @@ from enum import IntEnum
 from typing import Any, TypeAlias
 
 from magnetar.metadata.model.access_records import AclOperation
-from magnetar.node.authorization import ANONYMOUS, Authorizer, Caller, PortKind, Resource, Rule
+from magnetar.node.authorization import Authorizer, Caller, PortKind, Resource, Rule
 from magnetar.node.rpc import Context, RpcError
 from magnetar.v1 import common_pb2
 
@@ -272,7 +272,9 @@ class KafkaConnection:
 
     @property
     def must_log_in(self) -> bool:
-        """Whether the client has no permission for any topic or for the cluster, and must authenticate first."""
+        """Whether the client has no credentials, and the cluster allows such clients nothing."""
+        if self.caller.has_credentials:
+            return False
         return self._authorizer.authorize(self.caller, Rule.DESCRIBE, Resource(operation=AclOperation.ANY)) is not None
 
     def allows(self, rule: Rule, topic: str = "", operation: AclOperation = _NO_ACL) -> bool:
@@ -298,7 +300,7 @@ class KafkaConnection:
     def _decide(self, rule: Rule, resource: Resource | None) -> str | None:
         problem = self._authorizer.authorize(self.caller, rule, resource)
         self._authorizer.decided(self.caller, rule, resource, problem)
-        return NEEDS_TOKEN if problem and self.caller.principal == ANONYMOUS else problem
+        return NEEDS_TOKEN if problem and not self.caller.has_credentials else problem
 
     def check(self, rule: Rule, resource: Resource | None) -> None:
         """Like `why_refused`, but raises RpcError(NOT_AUTHORIZED)."""

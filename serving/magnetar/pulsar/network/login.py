@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from magnetar.node.authorization import ANONYMOUS, Authorizer, Caller, PortKind, Rule
+from magnetar.node.authorization import Authorizer, Caller, PortKind, Rule
 from magnetar.node.settings import is_loopback
 from magnetar.pulsar.protocol.errors import ErrorCode, Refusal
 from magnetar.rpc.address import split_address
@@ -34,7 +34,7 @@ async def log_in(authorizer: Authorizer, caller: Caller, hello: pb.Hello) -> Cal
         caller = await _identified(authorizer, caller, hello.credential)
     elif hello.method == "basic":
         caller = await _identified(authorizer, caller, hello.credential.partition(b":")[2])
-    if caller.principal == ANONYMOUS and (problem := authorizer.authorize(caller, Rule.DESCRIBE, None)):
+    if not caller.has_credentials and (problem := authorizer.authorize(caller, Rule.DESCRIBE, None)):
         authorizer.decided(caller, Rule.DESCRIBE, None, problem)
         raise Refusal("the cluster requires a token: use token authentication", ErrorCode.NOT_AUTHENTICATED)
     return caller

@@ -13,7 +13,6 @@ the owner in its Hello.
 """
 
 import asyncio
-import ssl
 from collections.abc import Callable
 from functools import lru_cache
 
@@ -26,9 +25,12 @@ from magnetar.pulsar.protocol.errors import ErrorCode, Refusal
 from magnetar.pulsar.protocol.frames import frame
 from magnetar.rpc.address import split_address
 from magnetar.rpc.channel import ChannelTls
+from magnetar.rpc.trust import trusting
 from magnetar.wire.pulsar import commands_pb2 as pb
 
 CONNECT_S = 3.0
+
+_trusting = lru_cache(1)(trusting)
 
 
 class Relay:
@@ -130,11 +132,3 @@ class Relay:
 def _plain(address: str) -> str:
     """Removes the parts of a proxy target that only some clients send."""
     return address.rpartition("://")[2].replace("[", "").replace("]", "").lower()
-
-
-@lru_cache(1)
-def _trusting(roots: bytes) -> ssl.SSLContext:
-    """Returns a context that trusts these CAs, or those of the system if there are none."""
-    context = ssl.create_default_context(cadata=roots.decode("ascii", "ignore") or None)
-    context.verify_flags = ssl.VERIFY_X509_PARTIAL_CHAIN  # The cluster's CA may be an intermediate one.
-    return context
