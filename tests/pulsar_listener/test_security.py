@@ -101,7 +101,6 @@ async def test_a_missing_wrong_or_exposed_token_is_refused(broker, token, dial):
         assert refused.value.code == ErrorCode.NOT_AUTHENTICATED
     with pytest.raises(RpcError, match="plain text"):
         await log_in(broker.api.authorizer, Caller(peer="192.0.2.1:1"), pb.Hello(protocol_version=19, **proof(token)))
-    assert any("pulsar_require_tls" in notice for notice in broker.ports.notices(broker.access.mode))
 
 
 async def test_a_connection_ends_with_its_token_and_cannot_change_its_principal(cluster, broker, access, token, dial):

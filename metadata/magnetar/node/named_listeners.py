@@ -5,12 +5,22 @@ Pure: this module does no I/O.
 
 import re
 from dataclasses import dataclass
+from enum import Enum, auto
 
 from magnetar.rpc.address import split_address
 
 LISTENERS_MAX = 8
 KAFKA_PORT = 9092
 _NAME = re.compile(r"[a-z][a-z0-9_-]{0,31}")
+
+
+class Plaintext(Enum):
+    """The clients that may use a Kafka or Pulsar port without TLS."""
+
+    EVERYONE = auto()
+    LOOPBACK = auto()
+    """Clients on this machine, whose traffic cannot be eavesdropped on."""
+    NO_ONE = auto()
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,7 +38,7 @@ class KafkaListener:
     listen: str
     host: str
     port: int
-    requires_tls: bool
+    plaintext: Plaintext
     tls_dir: str = ""
 
 

@@ -24,7 +24,7 @@ from pydantic import (
 )
 
 from magnetar.metadata.backends.leases import TTL_S_MIN
-from magnetar.node.named_listeners import KafkaListener, named_addresses, named_folders
+from magnetar.node.named_listeners import KafkaListener, Plaintext, named_addresses, named_folders
 from magnetar.rpc.address import PORT_MAX, split_address
 
 KIB = 1 << 10
@@ -46,6 +46,11 @@ Values below TTL_S_MIN are raised to TTL_S_MIN, because stores grant no shorter 
 def is_loopback(host: str) -> bool:
     """Returns whether only this machine can reach the host. An IPv6 host must be in brackets."""
     return host == "localhost" or ((number := _ip_address(host)) is not None and number.is_loopback)
+
+
+def is_beyond_loopback(listen: str) -> bool:
+    """Returns whether other machines may reach a port at `host:port`. An empty address is a disabled port."""
+    return bool(listen) and not is_loopback(split_address(listen)[0])
 
 
 def is_every_interface(host: str) -> bool:
@@ -163,6 +168,7 @@ MetadataUrl = Annotated[
     AfterValidator(_metadata_url),
     Field(description="The metadata store, as etcd://host:port[,host:port]. Use etcds:// for TLS."),
 ]
+OptionalFlag = Annotated[bool | None, BeforeValidator(lambda value: None if value == "" else value)]
 Directory = Annotated[Path, BeforeValidator(_directory)]
 Lease = Annotated[
     float,
@@ -386,7 +392,10 @@ class BrokerSettings(Joining):
     kafka_transaction_timeout_max_s: float = Field(
         default=3600.0, ge=1, le=604_800, description="The highest transaction timeout that a Kafka producer may set."
     )
-    kafka_require_tls: bool = Field(default=False, description="Whether all Kafka ports reject plaintext connections.")
+    kafka_require_tls: OptionalFlag = Field(
+        default=None,
+        description="Whether all Kafka ports reject plaintext. If empty, a secured broker does so for other hosts.",
+    )
     kafka_connections_per_host: int = Field(
         default=0, ge=0, description=("The maximum number of Kafka connections from one host, or 0 for no limit.")
     )
@@ -401,8 +410,9 @@ class BrokerSettings(Joining):
         AfterValidator(_address_or_default),
         Field(description="The address for Pulsar clients that reach only one broker. Disabled if empty."),
     ] = ""
-    pulsar_require_tls: bool = Field(
-        default=False, description="Whether the Pulsar port rejects plaintext connections."
+    pulsar_require_tls: OptionalFlag = Field(
+        default=None,
+        description="Whether the Pulsar ports reject plaintext. If empty, a secured broker does so for other hosts.",
     )
     pulsar_connections_per_host: int = Field(
         default=0, ge=0, description="The maximum number of Pulsar connections from one host, or 0 for no limit."
@@ -419,8 +429,7 @@ class BrokerSettings(Joining):
         str, Field(description=("The log file for rejected calls and admin changes. If empty, they go to stderr."))
     ] = ""
     isolate_tenants: Annotated[
-        bool | None,
-        BeforeValidator(lambda value: None if value == "" else value),
+        OptionalFlag,
         Field(description="Hide each tenant's names and schemas from others. If empty, true in new clusters."),
     ] = None
     jwt_issuer: Annotated[
@@ -587,9 +596,21 @@ class BrokerSettings(Joining):
             host, port = split_address(self.advertised_address or listen)[0], 0
             if advertised.get(name):
                 host, port = split_address(advertised[name])
-            requires_tls = self.kafka_require_tls or name in folders
-            found.append(KafkaListener(name, listen, host, port, requires_tls, folders.get(name, "")))
+            plaintext = self._plaintext(name in folders or self.kafka_require_tls)
+            found.append(KafkaListener(name, listen, host, port, plaintext, folders.get(name, "")))
         return found
+
+    @property
+    def pulsar_plaintext(self) -> Plaintext:
+        """The clients that may use the Pulsar ports without TLS."""
+        return self._plaintext(self.pulsar_require_tls)
+
+    def _plaintext(self, requires_tls: bool | None) -> Plaintext:
+        """By default, the ports of other protocols follow the native one, so that clients can move to TLS together."""
+        if requires_tls is None:
+            requires_tls_of_others = self.tls_dir and not is_beyond_loopback(self.listen)
+            return Plaintext.LOOPBACK if requires_tls_of_others else Plaintext.EVERYONE
+        return Plaintext.NO_ONE if requires_tls else Plaintext.EVERYONE
 
     @property
     def kafka_host(self) -> str:

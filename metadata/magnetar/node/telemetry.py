@@ -60,6 +60,8 @@ WAITING_S = 5.0
 ARRIVING_MAX = 1_000
 """The listen backlog. While it is full, a client waits a second before it retries."""
 
+NO_WEB_PAGES = "web pages may not use this port: send no Origin header"
+
 TLS_BEGINS = b"\x16"
 """The first byte of an encrypted connection. No request in plain text begins with it."""
 
@@ -157,9 +159,17 @@ class HttpServer:
             self._server.server_close()
 
     def respond(
-        self, path: str, *, purpose: str = "", is_encrypted: bool = False, authorization: str = ""
+        self,
+        path: str,
+        *,
+        purpose: str = "",
+        is_encrypted: bool = False,
+        authorization: str = "",
+        has_origin: bool = False,
     ) -> tuple[int, str, bytes]:
         """Returns the status, content type and body for a path."""
+        if has_origin:
+            return 403, "text/plain", f"{NO_WEB_PAGES}\n".encode()
         if path == "/metrics":
             refused = self._scrapes.rejection(is_encrypted=is_encrypted, authorization=authorization)
             if refused is not None:
@@ -297,6 +307,7 @@ class _Handler(BaseHTTPRequestHandler):
                 purpose=dict(parse_qsl(query)).get("for", ""),
                 is_encrypted=isinstance(self.request, ssl.SSLSocket),
                 authorization=self.headers.get("Authorization", ""),
+                has_origin="Origin" in self.headers,
             )
         )
 

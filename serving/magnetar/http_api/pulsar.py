@@ -35,9 +35,6 @@ async def _outcome(broker: Broker, received: Request, request: HttpRequest) -> R
     from magnetar.pulsar.admin.call import AdminRequest, Binary
     from magnetar.pulsar.admin.routes import handle, problem_of
 
-    if "origin" in received.headers:
-        # Any web page can make a browser send a POST without a body, which is enough to skip a backlog.
-        return refusal(HTTPStatus.FORBIDDEN, "web pages may not use this API: send no Origin header")
     if broker.settings.pulsar_require_tls and not request.is_encrypted:
         return refusal(HTTPStatus.FORBIDDEN, "the broker requires TLS of Pulsar's clients: use https")
     host, port = received.scope["server"]

@@ -24,13 +24,13 @@ from starlette.types import Receive, Scope, Send
 from magnetar.http_api import pulsar
 from magnetar.http_api.formats import HttpRequest, error_body
 from magnetar.http_api.routes import ROUTES, Handler
+from magnetar.node.telemetry import NO_WEB_PAGES, HttpServer
 from magnetar.rpc.http_listener import HttpListener, is_local_host
 from magnetar.schema_registry.errors import RegistryCode, SchemaProblem
 from magnetar.schema_registry.schema_text import SCHEMA_BYTES_MAX
 
 if TYPE_CHECKING:
     from magnetar.broker.broker import Broker
-    from magnetar.node.telemetry import HttpServer
 
 CONTENT_TYPE = "application/vnd.schemaregistry.v1+json"
 BODY_BYTES_MAX = 4 * SCHEMA_BYTES_MAX
@@ -94,6 +94,7 @@ class BrokerHttpServer:
             purpose=request.query_params.get("for", ""),
             is_encrypted=request.scope["scheme"] == "https",
             authorization=request.headers.get("authorization", ""),
+            has_origin="origin" in request.headers,
         )
         is_slow = request.scope["path"] == "/metrics"
         status, content_type, body = await asyncio.to_thread(respond) if is_slow else respond()
@@ -130,11 +131,14 @@ class BrokerHttpServer:
         return endpoint
 
     def _check_host(self, request: Request) -> None:
-        """Rejects DNS rebinding: a web page could reach a loopback port through the page's own domain name.
+        """Rejects the requests of web pages, which can reach the port through their own domain name (DNS rebinding).
 
-        Only plaintext requests to a loopback port are checked. TLS already prevents the attack, and on other interfaces
-        the broker cannot know which host names are legitimate.
+        The port serves no page, so every Origin is foreign. Browsers omit that header from some GET requests, so the
+        Host of plaintext requests to a loopback port is checked too. TLS already prevents the attack, and on other
+        interfaces the broker cannot know which host names are legitimate.
         """
+        if "origin" in request.headers:
+            raise SchemaProblem(RegistryCode.WRONG_HOST, NO_WEB_PAGES)
         if (
             self._is_loopback
             and request.scope["scheme"] == "http"

@@ -100,7 +100,7 @@ class PulsarServer:
             partial(Connection, shared, keeps_service_url=keeps_service_url),
             None if self._certificate is None else self._certificate.login_context,
             self._limits,
-            broker.settings.pulsar_require_tls,
+            broker.settings.pulsar_plaintext,
             setting=setting,
         )
         self._ports.append(port)

@@ -27,6 +27,7 @@ from magnetar.repair.replicator import Replicator
 from magnetar.repair.workers import RepairWorkers
 from magnetar.roles.connections import RackTraffic, bookie_directory
 from magnetar.roles.own_certificate import own_certificate
+from magnetar.roles.private_files import keep_private
 from magnetar.roles.process import Ready, RoleError, join, replacement_of, run_role, start_http
 from magnetar.roles.segment_lifetimes import segment_lifetimes
 from magnetar.roles.waiting_bookie import Waiting, wait_for_rebuild
@@ -79,6 +80,8 @@ async def _start(settings: BookieSettings, repair_bookie: str | None, parts: Sta
         return [*started[0].rollout_problems(), *gaps, *(one for part in repairing for one in part.rollout_problems())]
 
     certificate = await own_certificate("bookie", settings, registry, parts)
+    for folder in filter(None, (settings.wal_dir, settings.data_dir)) if certificate is not None else ():
+        keep_private(Path(folder).expanduser(), "*")
     modes: list[FollowedMode] = []
     context = None if certificate is None else certificate.context
     http = start_http(

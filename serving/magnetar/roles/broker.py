@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 import structlog
@@ -29,6 +30,7 @@ from magnetar.roles.identity_provider import identity_provider
 from magnetar.roles.last_seen import keep_last_seen
 from magnetar.roles.late_imports import LateScheduleTarget, open_peer_transport
 from magnetar.roles.own_certificate import own_certificate
+from magnetar.roles.private_files import keep_private
 from magnetar.roles.process import Ready, join, replacement_of, run_role, start_http, with_cluster_defaults
 from magnetar.runtime.supervisor import Supervisor
 
@@ -66,6 +68,8 @@ async def _start(settings: BrokerSettings, parts: Stack, restores: RestoreWatch)
         return started[0].problems() if started else [f"broker {settings.id} is starting"]
 
     certificate = await own_certificate("broker", settings, registry, parts)
+    if certificate is not None and settings.tier_dir:
+        keep_private(Path(settings.tier_dir), "*")
     context = None if certificate is None else certificate.context
     http = start_http(
         settings,
@@ -73,9 +77,10 @@ async def _start(settings: BrokerSettings, parts: Stack, restores: RestoreWatch)
         problems,
         parts,
         context,
-        lambda: bool(started) and started[0].access.is_enforced,
+        # Until the broker knows the cluster's settings, it assumes the strictest ones that its ports allow.
+        lambda: started[0].access.is_enforced if started else bool(settings.internal_listen),
         SchemaRest(lambda: started[0] if started else None),
-        isolates_tenants=lambda: bool(started and started[0].settings.isolate_tenants),
+        isolates_tenants=lambda: not started or bool(started[0].settings.isolate_tenants),
         # In an outage of the metadata store, open topics keep working, and no other broker would serve clients better.
         client_problems=lambda: [] if isolation and isolation[0].is_outage else problems(),
     )

@@ -2,13 +2,14 @@
 
 from collections.abc import Callable
 
-from magnetar.metadata.server.server import MetadataServer
+from magnetar.metadata.server.server import DATABASE_NAME, MetadataServer
 from magnetar.node.authorization import certificates_only
 from magnetar.node.lifecycle import Stack
 from magnetar.node.server import InternalPort
 from magnetar.node.settings import MetadataSettings
 from magnetar.node.telemetry import new_registry
 from magnetar.roles.own_certificate import own_certificate
+from magnetar.roles.private_files import keep_private
 from magnetar.roles.process import Ready, run_role, start_http
 
 
@@ -36,7 +37,10 @@ async def _start(settings: MetadataSettings, parts: Stack, started: list[Metadat
         return started[0].problems() if started else ["the metadata server is starting"]
 
     certificate = await own_certificate("metadata", settings, registry, parts)
-    http = start_http(settings, registry, problems, parts, None if certificate is None else certificate.context)
+    if certificate is not None:
+        keep_private(settings.data_dir, f"{DATABASE_NAME}*")
+    context = None if certificate is None else certificate.context
+    http = start_http(settings, registry, problems, parts, context, lambda: not settings.listen)
     internal, authorizer = None, None
     if certificate is not None and settings.internal_listen:
         internal = InternalPort(settings.internal_listen, settings.internal_host, certificate)
@@ -50,8 +54,6 @@ async def _start(settings: MetadataSettings, parts: Stack, started: list[Metadat
         internal=internal,
         per_host_max=settings.connections_per_host,
     )
-    if not settings.metrics_token_file:
-        server.plain_metrics_url = f"http://{http}/metrics"
     parts.push("metadata server", server.stop)
     started.append(server)
     return Ready("metadata", "", server.address, http, "")

@@ -1,7 +1,6 @@
 """The standalone server: a metadata store, bookies and a broker in one process."""
 
 import asyncio
-import os
 import re
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
@@ -43,6 +42,7 @@ from magnetar.roles.errors import StandaloneError
 from magnetar.roles.identity_provider import identity_provider
 from magnetar.roles.late_imports import LateScheduleTarget, open_peer_transport
 from magnetar.roles.own_certificate import own_certificate, trust_clients
+from magnetar.roles.private_files import keep_private
 from magnetar.roles.process import RoleError, unless_stopped, with_cluster_defaults
 from magnetar.rpc.address import split_address
 from magnetar.rpc.version import VERSION
@@ -171,28 +171,21 @@ def run_standalone(
 
 
 async def _open_and_start(standalone: Standalone, parts: lifecycle.Stack) -> tuple[SqliteStore, ReadyStandalone]:
-    fixed = [key for key in assigned_values(BrokerSettings, standalone.settings) if key in FIXED_SETTINGS]
+    assigned = assigned_values(BrokerSettings, standalone.settings)
+    fixed = [key for key in assigned if key in FIXED_SETTINGS]
     if fixed:
         raise StandaloneError(
             f"a standalone server has its own cluster and metadata store: remove --set {fixed[0]}, or run "
             "`magnetar broker` to join another cluster"
         )
     try:
-        if standalone.secure or (standalone.data_dir / SECURITY_FOLDER).exists():
-            keep_private(standalone.data_dir)
+        if standalone.secure or assigned.get("tls_dir") or (standalone.data_dir / SECURITY_FOLDER).exists():
+            keep_private(standalone.data_dir, "bookie*", "metadata.sqlite*", "tier")
         store = await _open_store(standalone.data_dir, parts)
         return store, await _start(standalone, store, parts)
     except OSError as error:
         reason = (error.strerror or str(error)).lower()
         raise StandaloneError(f"cannot use {standalone.data_dir}: {reason}; choose another --data-dir") from None
-
-
-def keep_private(data_dir: Path) -> None:
-    """Makes existing and future data files private, so that other users of this machine cannot read messages."""
-    os.umask(0o077)
-    for path in data_dir.glob("*"):
-        if path.name.startswith(("bookie", "metadata.sqlite", "tier")) and path.stat().st_mode & 0o077:
-            path.chmod(path.stat().st_mode & 0o700)
 
 
 async def _open_store(data_dir: Path, parts: lifecycle.Stack) -> SqliteStore:

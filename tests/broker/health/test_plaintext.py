@@ -6,9 +6,6 @@ from magnetar.broker.health.plaintext import NAMED_MAX, plain_links, plain_metad
 from magnetar.metadata.backends.etcd import EtcdMetadata
 from magnetar.metadata.model.records import BookieRegistration, BrokerRegistration
 from magnetar.metadata.server.server import MetadataServer
-from magnetar.node.lifecycle import Stack
-from magnetar.node.settings import MetadataSettings
-from magnetar.roles import metadata
 
 
 def broker(name: str, internal: str = "", plain_metadata: bool = True) -> BrokerRegistration:
@@ -48,16 +45,3 @@ async def test_the_plain_port_of_a_metadata_server_is_named(tmp_path) -> None:
         async with await EtcdMetadata.open(f"etcd://{server.address}") as store:
             [notice] = await plain_metadata_ports(store)
         assert f"plain-text port at http://{server.address}," in notice
-
-
-async def test_the_plain_metrics_of_a_metadata_server_are_named(tmp_path) -> None:
-    parts = Stack()
-    settings = MetadataSettings(data_dir=tmp_path, listen="127.0.0.1:0", http_listen="127.0.0.1:0")
-    ready = await metadata._start(settings, parts, [])
-    try:
-        async with await EtcdMetadata.open(f"etcd://{ready.address}") as store:
-            of_port, of_metrics = await plain_metadata_ports(store)
-    finally:
-        await parts.close()
-    assert "/metrics" not in of_port
-    assert f"http://{ready.http}/metrics: set metrics_token_file" in of_metrics

@@ -9,7 +9,7 @@ from prometheus_client import CollectorRegistry
 
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.node.lifecycle import Stack
-from magnetar.roles.standalone import keep_private
+from magnetar.roles.private_files import keep_private
 from magnetar.roles.standalone_security import StandaloneSecurity
 from testing.memory_store import MemoryStore
 
@@ -47,15 +47,17 @@ async def test_a_first_start_that_was_killed_is_repeated(tmp_path: Path, parts: 
             assert security.certificate.channel_tls().roots == (folder / "ca.crt").read_bytes()
 
 
-def test_files_of_a_plain_standalone_are_closed_to_others_when_it_becomes_secure(tmp_path: Path) -> None:
-    (tmp_path / "bookie0").mkdir()
-    (tmp_path / "metadata.sqlite").touch()
-    (tmp_path / "mine").touch()
-    before, umask = (tmp_path / "mine").stat().st_mode, os.umask(0)
+@pytest.mark.parametrize(("folder_mode", "of_group"), [(0o755, 0), (0o2775, 0o040)])
+def test_old_and_new_files_are_closed_to_others_but_not_to_a_shared_group(tmp_path: Path, folder_mode, of_group):
+    tmp_path.chmod(folder_mode)
+    umask = os.umask(0o022)
     try:
-        keep_private(tmp_path)
+        (tmp_path / "bookie0").mkdir()
+        (tmp_path / "metadata.sqlite").touch()
+        (tmp_path / "mine").touch()
+        keep_private(tmp_path, "bookie*", "metadata.sqlite*")
         (tmp_path / "new").touch()
     finally:
         os.umask(umask)
-    assert [(tmp_path / name).stat().st_mode & 0o077 for name in ("bookie0", "metadata.sqlite", "new")] == [0, 0, 0]
-    assert (tmp_path / "mine").stat().st_mode == before
+    readers = {path.name: path.stat().st_mode & 0o044 for path in tmp_path.iterdir()}
+    assert readers == dict.fromkeys(("bookie0", "metadata.sqlite", "new"), of_group) | {"mine": 0o044}

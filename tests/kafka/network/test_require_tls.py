@@ -1,4 +1,4 @@
-"""Health reports a Kafka port that accepts plaintext, and a setting makes the port require TLS."""
+"""A secured broker's Kafka port requires TLS of other hosts, unless a setting says otherwise."""
 
 import asyncio
 import ssl
@@ -7,8 +7,9 @@ from contextlib import closing
 import pytest
 from prometheus_client import CollectorRegistry
 
-from magnetar.client import connect
 from magnetar.node.certificates import new_authority
+from magnetar.node.named_listeners import Plaintext
+from magnetar.node.settings import BrokerSettings
 from magnetar.node.tls import ServerCertificate
 from testing.certificate_files import write_certificate
 
@@ -25,8 +26,8 @@ async def responds(port: int, context: ssl.SSLContext | None) -> bool:
             return False
 
 
-@pytest.mark.parametrize("requires_tls", [False, True])
-async def test_health_names_the_kafka_port_if_it_accepts_plaintext(cluster, tmp_path, requires_tls):
+@pytest.mark.parametrize(("requires_tls", "from_here"), [(None, True), (False, True), (True, False)])
+async def test_only_the_setting_makes_local_clients_use_tls(cluster, tmp_path, requires_tls, from_here):
     authority = new_authority("test", days=1)
     certificate = ServerCertificate(write_certificate(tmp_path / "tls", authority, "127.0.0.1"), CollectorRegistry())
     broker = await cluster.start_broker(
@@ -36,10 +37,21 @@ async def test_health_names_the_kafka_port_if_it_accepts_plaintext(cluster, tmp_
         tls_dir="tls",
         tls_listen="127.0.0.1:0",
     )
-    async with connect(broker.address) as client:
-        await client.admin.access.grant("anonymous", "*/*/*", "operate")
-        await client.admin.access.mode("enforce")
-        notices = (await client.admin.cluster.health()).notices
-    assert any("Kafka port accepts plain text" in notice for notice in notices) != requires_tls
-    assert await responds(broker.protocols[0].port, None) != requires_tls
+    assert await responds(broker.protocols[0].port, None) == from_here
     assert await responds(broker.protocols[0].port, ssl.create_default_context(cadata=authority.certificate.decode()))
+
+
+@pytest.mark.parametrize(
+    ("settings", "expected"),
+    [
+        ({}, Plaintext.EVERYONE),
+        ({"tls_dir": "tls"}, Plaintext.LOOPBACK),
+        ({"tls_dir": "tls", "internal_listen": "host1:7850"}, Plaintext.LOOPBACK),
+        ({"tls_dir": "tls", "internal_listen": "host1:7850", "listen": "host1:7650"}, Plaintext.EVERYONE),
+        ({"tls_dir": "tls", "kafka_require_tls": "false", "pulsar_require_tls": "false"}, Plaintext.EVERYONE),
+        ({"tls_dir": "tls", "kafka_require_tls": "true", "pulsar_require_tls": "true"}, Plaintext.NO_ONE),
+    ],
+)
+def test_the_ports_of_other_protocols_close_with_the_native_plaintext_port(settings, expected):
+    broker = BrokerSettings(id="b", kafka_listen="host1:9092", kafka_listeners="other://host1:9094", **settings)
+    assert {broker.pulsar_plaintext, *(one.plaintext for one in broker.all_kafka_listeners)} == {expected}

@@ -305,10 +305,10 @@ class EtcdMetadata:
         return lease
 
     async def advertised_urls(self) -> list[str]:
-        """Returns the client URLs and plaintext metrics URLs of the store's members. Raises MetadataError."""
+        """Returns the client URLs of the store's members. Raises MetadataError."""
         self._channel.check_open()
         response = await self._channel.ask(MEMBER_LIST, pb.MemberListRequest(), repeatable=True)
-        return [url for member in response.members for url in (*member.client_urls, member.plain_metrics_url) if url]
+        return [url for member in response.members for url in member.client_urls]
 
     async def failing_endpoints(self) -> dict[str, str]:
         """Returns the configured endpoints that cannot be used now, each with the reason."""

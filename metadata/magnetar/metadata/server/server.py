@@ -67,8 +67,6 @@ class MetadataServer:
     ) -> None:
         self._watches = watches
         self._engine = engine
-        self.plain_metrics_url = ""
-        """The URL at which this process serves its metrics in plaintext, if it does. Cluster health reports it."""
         self._retention = retention
         self._streams: set[WatchStream] = set()
         self._stream_counts = {"watch": 0, "keep_alive": 0}
@@ -383,7 +381,6 @@ class MetadataServer:
         urls = [f"http://{self.address}"] if self.address != self.internal_address else []
         urls += [f"https://{self.internal_address}"] if self.internal_address else []
         member = pb.Member(id=self._engine.opened.member_id, name=MEMBER_NAME, client_urls=urls)
-        member.plain_metrics_url = self.plain_metrics_url
         return pb.MemberListResponse(header=self._header(), members=[member])
 
     async def _alarm(self, data: bytes) -> Message:

@@ -54,25 +54,17 @@ class RemoteStore(Protocol):
 
 
 async def plain_metadata_ports(store: MetadataStore) -> list[str]:
-    """Returns at most one notice per remedy, naming the plaintext ports that the metadata store advertises."""
+    """Returns at most one notice, naming the plaintext ports that the metadata store advertises."""
     store = backend_of(store)
     try:
         urls = await store.advertised_urls() if isinstance(store, RemoteStore) else []
     except MetadataError as error:
         return [f"could not check whether the metadata store has a plain-text port (cause=`{error}`)"]
-    metrics = [url for url in urls if url.endswith("/metrics")]
-    found = []
-    if plain := ", ".join(url for url in urls if url.startswith("http://") and url not in metrics):
-        found.append(
-            f"the metadata store has a plain-text port at {plain}, which exposes all metadata: remove listen from the "
-            "metadata server's settings, or the http:// client URL from etcd's"
-        )
-    if metrics:
-        found.append(
-            f"the metadata server serves its metrics in plain text at {', '.join(metrics)}: set metrics_token_file "
-            "there, and scrape them over https"
-        )
-    return found
+    plain = ", ".join(url for url in urls if url.startswith("http://"))
+    remedy = "remove listen from the metadata server's settings, or the http:// client URL from etcd's"
+    return (
+        [f"the metadata store has a plain-text port at {plain}, which exposes all metadata: {remedy}"] if plain else []
+    )
 
 
 def plain_ports(brokers: Iterable[BrokerRegistration], bookies: Iterable[BookieRegistration]) -> list[str]:

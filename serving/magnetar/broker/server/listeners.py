@@ -89,16 +89,6 @@ class Listeners:
                 "clients can still connect in plain text: when all of them use TLS, remove the broker's setting "
                 f"`listen` (listen=`{settings.listen}`)"
             )
-        if mode is AccessMode.ENFORCE and settings.kafka_listen and not settings.kafka_require_tls:
-            found.append(
-                "the Kafka port accepts plain text: when all Kafka clients use TLS, set kafka_require_tls=true "
-                f"(kafka_listen=`{settings.kafka_listen}`)"
-            )
-        if mode is AccessMode.ENFORCE and settings.pulsar_listen and not settings.pulsar_require_tls:
-            found.append(
-                "the Pulsar port accepts plain text: when all Pulsar clients use TLS, set pulsar_require_tls=true "
-                f"(pulsar_listen=`{settings.pulsar_listen}`)"
-            )
         if mode is AccessMode.ENFORCE and settings.isolate_tenants is False:
             found.append(
                 "tenants can read each other's schemas by id, and their topic names in /metrics unless "

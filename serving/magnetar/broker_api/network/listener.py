@@ -19,9 +19,10 @@ import structlog
 from magnetar.broker_api.network.connection_limits import ConnectionLimits
 from magnetar.node.authorization import Authorizer, Caller, PortKind
 from magnetar.node.login_context import CLIENT_CA_REMOVED, LoginContext
+from magnetar.node.named_listeners import Plaintext
 from magnetar.node.rpc import ListenError, RpcError
-from magnetar.node.settings import BrokerSettings
-from magnetar.rpc.address import split_address
+from magnetar.node.settings import BrokerSettings, is_loopback
+from magnetar.rpc.address import bracketed, split_address
 from magnetar.rpc.listening import bindable
 from magnetar.runtime.supervisor import Supervisor
 from magnetar.runtime.tasks import TaskSet
@@ -98,7 +99,7 @@ class ClientPort:
     Args:
         context: Returns the TLS context for each new connection. None disables TLS.
         limits: The limits that all ports of the protocol share.
-        requires_tls: Whether plaintext connections are closed.
+        plaintext: The clients that may connect without TLS.
         setting: The name of the setting from which `listen` comes.
     """
 
@@ -109,15 +110,15 @@ class ClientPort:
         new_connection: Callable[[PortKind], ClientConnection],
         context: Callable[[], ssl.SSLContext] | None,
         limits: ConnectionLimits,
-        requires_tls: bool = False,
+        plaintext: Plaintext = Plaintext.EVERYONE,
         *,
         setting: str,
     ) -> None:
         """Binds the port. Connections are refused until `serve` is called. Raises ListenError."""
         protocol = limits.protocol
-        if requires_tls and context is None:
+        if plaintext is Plaintext.NO_ONE and context is None:
             raise ListenError(f"{protocol.lower()}_require_tls needs a certificate: set tls_dir")
-        self._requires_tls = requires_tls
+        self._plaintext = plaintext
         self._limits = limits
         self._protocol = protocol
         self._log = structlog.get_logger(f"magnetar.{protocol.lower()}")
@@ -213,7 +214,7 @@ class ClientPort:
                 client.setsockopt(level, option, value)
             async with asyncio.timeout(FIRST_BYTE_S):
                 first = await _first_byte(client)
-            if first != TLS_RECORD and not self._requires_tls:
+            if first != TLS_RECORD and self._accepts_plaintext(host):
                 return await self._attach(client, PortKind.PLAIN, None), False
             if self._context is None:
                 self._log.warning(
@@ -222,7 +223,11 @@ class ClientPort:
             elif first == TLS_RECORD:
                 return await self._attach(client, PortKind.CLIENTS, self._context()), True
             elif first:
-                self._log.warning(f"rejected a {self._protocol} client that does not use TLS", client=host)
+                self._log.warning(
+                    f"rejected a {self._protocol} client that does not use TLS: turn TLS on in the client, or set "
+                    f"{self._protocol.lower()}_require_tls=false",
+                    client=host,
+                )
             client.close()
         except (OSError, TimeoutError) as error:
             self._log.info(
@@ -235,6 +240,11 @@ class ClientPort:
             client.close()
             raise
         return None
+
+    def _accepts_plaintext(self, host: str) -> bool:
+        if self._plaintext is Plaintext.LOOPBACK:
+            return is_loopback(bracketed(host))
+        return self._plaintext is Plaintext.EVERYONE
 
     async def _attach(self, client: socket.socket, kind: PortKind, context: ssl.SSLContext | None) -> ClientConnection:
         # With TLS, uvloop returns its own protocol in place of the one that the factory has made.

@@ -40,7 +40,7 @@ class Listeners:
                 partial(new_connection, listener.name),
                 self._own_context(listener) if listener.tls_dir else self._context,
                 self._limits,
-                listener.requires_tls,
+                listener.plaintext,
                 setting="kafka_listeners" if listener.name else "kafka_listen",
             )
             self.addresses[listener.name] = f"{listener.host}:{listener.port or port.number}"
