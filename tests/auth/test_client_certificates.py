@@ -244,9 +244,7 @@ def test_a_certificate_must_name_one_client(tmp_path):
 
 
 @pytest.mark.parametrize(("subject", "reason"), [("/CN=new", "cert:new"), ("/O=shop", "does not name one client")])
-async def test_a_certificate_that_allows_nothing_is_denied_in_the_clients_protocol(
-    certified, tmp_path, subject, reason
-):
+async def test_a_certificate_that_allows_nothing_is_denied_in_each_protocol(certified, tmp_path, subject, reason):
     from confluent_kafka import Producer
 
     folder, errors = by_openssl(tmp_path / "own", subject, issuer=tmp_path / "clients"), []

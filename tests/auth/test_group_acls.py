@@ -8,7 +8,15 @@ from urllib.parse import quote
 
 import pytest
 
-from magnetar.client import AccessLoss, DeadLetter, NotAuthorized, OrderRefused, SubscriptionNotFound
+from magnetar.client import (
+    AccessLoss,
+    DeadLetter,
+    InvalidArgument,
+    KafkaAcl,
+    NotAuthorized,
+    OrderRefused,
+    SubscriptionNotFound,
+)
 from magnetar.console.data.query_cache import Seen
 from magnetar.console.views.access import access_page
 from magnetar.console.widgets.paging import Paging
@@ -50,14 +58,12 @@ async def reader(shared, name="b", groups="b.*"):
     return await shared.token(name)
 
 
-def expected(grants, acls, topic, name, *, by_acls):
-    """The rules as the reference states them. `by_acls` is "required", "kafka" or "" (ACLs do not apply)."""
+def expected(grants, acls, topic, name, *, is_required):
+    """The rules as the reference states them."""
     mine = [(action, names) for action, topics, names in grants if fnmatchcase(topic, topics) and action != "produce"]
     is_named = any(action == "consume" and names != "*" and fnmatchcase(name, names) for action, names in mine)
-    if not by_acls or (by_acls == "kafka" and not acls):
-        return is_named or any(action == "admin" or names == "*" for action, names in mine)
     if not acls:
-        return is_named or any(action == "admin" for action, _ in mine)
+        return is_named or any(action == "admin" or (names == "*" and not is_required) for action, names in mine)
     has_acl = any(operation in ("read", "all") and fnmatchcase(name, pattern) for operation, pattern in acls)
     return is_named or (has_acl and bool(mine))
 
@@ -66,6 +72,7 @@ def generated(rng):
     actions, topics = ("consume", "consume", "consume", "admin", "produce"), ("a.*", "*", *TOPICS)
     names = ("*", "*", "*", "billing", "b.*")
     grants = [(rng.choice(actions), rng.choice(topics), rng.choice(names)) for _ in range(rng.randint(1, 3))]
+    grants = [(action, topics, "*" if action == "admin" else names) for action, topics, names in grants]
     operations, groups = ("read", "read", "all", "describe", "delete"), ("b.*", "b:*", "billing", "*", "other")
     return grants, [(rng.choice(operations), rng.choice(groups)) for _ in range(rng.choice((0, 1, 1, 2)))]
 
@@ -129,17 +136,15 @@ async def test_all_ports_and_the_check_agree_with_the_rules_for_generated_permis
         kafka, is_required = await shared.kafka(token), rule == "required"
         for topic, name in rng.sample([(topic, name) for topic in TOPICS for name in NAMES], 3):
             case = grants, acls, topic, name
-            may_subscribe = expected(*case, by_acls="required" if is_required else "")
-            may_commit = expected(*case, by_acls="required" if is_required else "kafka")
+            is_allowed = expected(*case, is_required=is_required)
             found = await answers(shared, rest, gateway, token, topic, name)
             found["check"] = (await access.check(principal, "consume", topic, subscription=escaped(name))).allowed
-            assert found == dict.fromkeys(found, may_subscribe), case
+            assert found == dict.fromkeys(found, is_allowed), case
             commit = await kafka.ask(ApiKey.OFFSET_COMMIT, **group_requests(name, topic)[ApiKey.OFFSET_COMMIT])
             checked = await access.check(principal, "consume", topic, kafka_group=name)
-            assert (not is_denied(commit), checked.allowed) == (may_commit, may_commit), case
-            seen.add((may_subscribe, may_commit))
-    assert seen >= {(True, True), (False, False)}
-    assert ((True, False) in seen) is not is_required or seed
+            assert (not is_denied(commit), checked.allowed) == (is_allowed, is_allowed), case
+            seen.add(is_allowed)
+    assert seen == {True, False}
 
 
 async def test_the_dry_run_lists_who_would_lose_what_and_changes_nothing(shared):
@@ -147,7 +152,9 @@ async def test_the_dry_run_lists_who_would_lose_what_and_changes_nothing(shared)
     await shared.admin.topics.create(ORDERS, partitions=1)
     for name in ("billing", "b.own"):
         await shared.admin.subscriptions.create(ORDERS, name, type="queue")
-    token, kafka = await reader(shared), await shared.kafka(await reader(shared, "c", groups=""))
+    await reader(shared)
+    token = await reader(shared, "c", groups="")
+    kafka = await shared.kafka(token)
     commit = group_requests("billing", "a.orders")[ApiKey.OFFSET_COMMIT] | {"member_id": "", "generation_id": -1}
     while (await kafka.ask(ApiKey.OFFSET_COMMIT, **commit))["topics"][0]["partitions"][0]["error_code"]:  # noqa: ASYNC110
         await asyncio.sleep(0.05)
@@ -155,7 +162,6 @@ async def test_the_dry_run_lists_who_would_lose_what_and_changes_nothing(shared)
     await access.grant("token:named", ORDERS, "consume", subscriptions="billing")
     planned = await access.group_acls("required", dry_run=True)
     assert planned.losses == (
-        AccessLoss("token:b", ORDERS, ("b.*",), ((ORDERS, "billing"),), (), 1),
         AccessLoss("token:c", ORDERS, (), ((ORDERS, "b.own"), (ORDERS, "billing")), ((ORDERS, "billing"),), 3),
     )
     assert (await access.group_acls()).rule == "undecided"
@@ -179,31 +185,38 @@ async def test_the_grant_that_an_error_suggests_allows_the_subscription(shared):
 
 async def test_open_consumers_end_when_the_rule_or_an_acl_changes(shared):
     await shared.admin.topics.create(ORDERS)
-    token = await reader(shared)
-    client, pulsar, acl = (
-        await shared.native(token),
-        await shared.pulsar(token),
-        await shared.allow_group("token:b", "x"),
-    )
+    token = await reader(shared, groups="")
+    client, pulsar = await shared.native(token), await shared.pulsar(token)
     await pulsar.ask("subscribe", topic="a.orders", subscription="x", type=1)
     async with client.queue_consumer(ORDERS, subscription="billing") as foreign:
-        await shared.admin.access.group_acls("required")
-        with pytest.raises(NotAuthorized, match=r"requires group ACLs.*--subscription NAME"):
+        acl = await shared.allow_group("token:b", "x")
+        with pytest.raises(NotAuthorized, match=r"its group ACLs limit it.*--subscription NAME"):
             await foreign.receive(timeout=30)
     async with client.queue_consumer(ORDERS, subscription="x") as own:
         await shared.admin.access.kafka_acls.delete(acl)
         with pytest.raises(NotAuthorized):
             await own.receive(timeout=30)
     await pulsar.receive("close_consumer")
+    other = await shared.native(await reader(shared, "c", groups=""))
+    await shared.admin.access.kafka_acls.create(KafkaAcl("token:c", "write", "transactional-id", "c"))
+    async with other.queue_consumer(ORDERS, subscription="billing") as foreign:
+        await shared.admin.access.group_acls("required")
+        with pytest.raises(NotAuthorized, match=r"requires group ACLs.*--subscription NAME"):
+            await foreign.receive(timeout=30)
+
+
+async def test_a_grant_of_admin_for_some_subscriptions_is_refused(shared):
+    with pytest.raises(InvalidArgument, match="admin cannot be limited"):
+        await shared.admin.access.grant("token:b", ORDERS, "admin", subscriptions="b.*")
 
 
 async def test_a_reader_cancels_only_its_own_scheduled_messages(shared):
     await shared.admin.access.grant("token:b", ORDERS, "produce")
-    client = await shared.native(await reader(shared))
+    client = await shared.native(await reader(shared, groups=""))
     async with shared.root.producer(ORDERS) as owner, client.producer(ORDERS) as other:
         first, second = [await owner.send(b"foreign", deliver_after=LATER) for _ in range(2)]
         assert await other.cancel(first)
-        await shared.admin.access.group_acls("required")
+        await shared.allow_group("token:b", "b.*")
         with pytest.raises(NotAuthorized):
             await other.cancel(second)
         with pytest.raises(NotAuthorized):
@@ -213,7 +226,6 @@ async def test_a_reader_cancels_only_its_own_scheduled_messages(shared):
 
 
 async def test_a_consumer_with_a_group_acl_keeps_its_dead_letters(shared):
-    await shared.admin.access.group_acls("required")
     await shared.admin.access.grant("token:b", "b.dead", ["produce", "consume"])
     await shared.admin.topics.create(ORDERS)
     client = await shared.native(await reader(shared))
@@ -249,7 +261,10 @@ async def test_the_choice_waits_for_its_feature_level(shared):
 
 async def test_whoami_the_check_and_the_console_show_the_acls(shared):
     access, client = shared.admin.access, await shared.native(await reader(shared))
-    decision = await access.check("token:b", "consume", ORDERS, subscription="billing")
+    assert not (await access.check("token:b", "consume", ORDERS, subscription="billing")).allowed
+    await reader(shared, "c", groups="")
+    await access.kafka_acls.create(KafkaAcl("token:c", "write", "transactional-id", "c"))
+    decision = await access.check("token:c", "consume", ORDERS, subscription="billing")
     assert decision.allowed
     assert "needs an ACL" in decision.kafka_reason
     await access.group_acls("required")

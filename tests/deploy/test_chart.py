@@ -434,7 +434,7 @@ def test_only_kafkas_clients_need_a_balancer_for_each_broker_and_clients_inside_
     }
     settings = settings_of("one balancer", "broker")
     inside, outside = settings.all_kafka_listeners
-    assert (outside.host, outside.port, outside.requires_tls) == ("magnetar-broker-0.mq.example.com", 9094, True)
+    assert (outside.host, outside.port, outside.plaintext.name) == ("magnetar-broker-0.mq.example.com", 9094, "NO_ONE")
     assert {settings.tls_host, settings.pulsar_host, inside.host} == {"magnetar-broker-0.magnetar-broker.n.svc"}
     names = of_kind("one balancer", "Certificate")["magnetar-broker"]["spec"]["dnsNames"]
     assert {"mq.example.com", "*.mq.example.com", "magnetar", "magnetar.n.svc.cluster.local"} <= set(names)

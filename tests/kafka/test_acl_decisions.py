@@ -118,7 +118,7 @@ async def test_the_first_group_acl_restricts_its_principal_until_everything_is_r
     assert await ann.commit(2) == NOT_THIS_GROUP
     assert await ann.allowed(transaction_requests("any", "other", "orders")) == set()
     async with native_as("ann") as client:
-        with pytest.raises(NotAuthorized, match="needs an ACL for each group"):
+        with pytest.raises(NotAuthorized, match="its group ACLs limit it"):
             await client.admin.subscriptions.reset_offsets("orders", "billing", EARLIEST)
     await allow(READ, GROUP, "bill", resource_pattern_type=PREFIXED)
     assert (await ann.commit(3), await ann.commit(3, "refunds")) == (OK, ErrorCode.TOPIC_AUTHORIZATION_FAILED)

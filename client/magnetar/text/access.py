@@ -12,6 +12,8 @@ def naming_rule(identity: AccessIdentity) -> str:
     if identity.group_acls == "required" and identity.grants:
         others = "" if is_restricted else ", except on topics that you administer"
         return f"you can use only the subscriptions and groups that a grant or a group ACL names{others}"
+    if any(acl.resource == "group" for acl in identity.kafka_acls):
+        return "you can use only the subscriptions, groups and transactional ids that a grant or an ACL names"
     if is_restricted:
         return "your Kafka clients can use only the groups and transactional ids that a grant or an ACL names"
     return ""

@@ -3,10 +3,11 @@
 from dataclasses import asdict, replace
 
 from magnetar.auth.acl_records import AclRecords, needed_to_create, needed_to_manage
+from magnetar.auth.acl_validation import ACCESS_IS_OFF
 from magnetar.auth.authorizer import AccessView
 from magnetar.auth.grants import topics_cover
-from magnetar.catalog.errors import topic_name
-from magnetar.metadata.model.access_records import AclOperation, AclRecord, ResourceType
+from magnetar.catalog.errors import operation_refused, topic_name
+from magnetar.metadata.model.access_records import AccessMode, AclOperation, AclRecord, ResourceType
 from magnetar.node.authorization import Resource, Rule
 from magnetar.node.rpc import Context, invalid_argument
 from magnetar.v1 import access_pb2 as pb
@@ -42,6 +43,8 @@ class KafkaAclAdmin:
                 "the principal would get access to all groups: revoke all of its permissions instead, with "
                 f"`magnetar access revoke {acl.principal}`"
             )
+        if not request.revoke and self._view.mode is AccessMode.OFF:
+            raise operation_refused(ACCESS_IS_OFF)
         context.check(*(needed_to_manage if request.revoke else needed_to_create)(acl))
         if acl.restricts and not (self._serves_kafka and acl.namespace == self._namespace):
             # Groups and transactional ids have no namespace, so the administrator of another one would reach them all.

@@ -8,6 +8,10 @@ from magnetar.metadata.model.access_records import AclOperation, AclRecord, Acti
 from magnetar.wire.names import InvalidName, check_name
 
 NAME_LENGTH_MAX = 1_000
+ACCESS_IS_OFF = (
+    "access control is off, so an ACL would have no effect: first run `magnetar access mode observe`, and `magnetar "
+    "access mode enforce` when all ACLs exist"
+)
 
 ACL_OF_ACTION: dict[Action, tuple[int, int]] = {
     Action.PRODUCE: (ResourceType.TOPIC, AclOperation.WRITE),

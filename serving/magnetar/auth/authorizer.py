@@ -22,7 +22,7 @@ import structlog
 from magnetar.auth.acls import marker_of
 from magnetar.auth.grants import common_namespace
 from magnetar.auth.permissions import Permissions
-from magnetar.auth.static_tokens import is_token_id, presented
+from magnetar.auth.static_tokens import PREFIX, is_token_id, presented
 from magnetar.catalog.errors import RETRY_AFTER_MS
 from magnetar.metadata.model.access_codec import decode_acl, decode_known_permissions, decode_settings, decode_token
 from magnetar.metadata.model.access_records import (
@@ -70,6 +70,7 @@ Record = GrantRecord | AclRecord | TokenRecord | AccessSettings | None
 STREAMS_CHECKED_S = 1.0
 EXPIRED = "the token has expired: use a new one"
 REVOKED = "the token was revoked: use another one"
+WRONG_SECRET = "the token or password is wrong: use a valid token, or log in with SCRAM if the user has a password"
 CERTIFICATE_EXPIRED = "the client's certificate has expired: connect with a new certificate"
 OUTDATED = (
     "the metadata store does not respond, and this broker's tokens and grants are older than access_max_age_s: use "
@@ -268,15 +269,29 @@ class AccessView:
 
     # --- authentication ---
 
-    async def authenticate(self, token: str, caller: Caller) -> Caller:
-        """Implements `authorizer.Authenticate`. Unless access is enforced, an invalid token is treated as no token."""
+    async def authenticate(self, token: str, caller: Caller, user: str = "") -> Caller:
+        """Implements `authorizer.Authenticate`. `user` is the name that the client has sent with its token, if any.
+
+        Unless access is enforced, an invalid token is treated as no token, because test set-ups send dummy passwords.
+        In the mode OFF, which logs no such tokens, the wrong secret of a known user is rejected all the same.
+        """
         try:
             return await self._identified(token, caller)
         except RpcError as refused:
             self.login_failed(caller, refused)
+            if self.mode is AccessMode.OFF and (known := self._with_another_secret(token, user)):
+                self._audit.refused(replace(caller, token_id=known.token_id), WRONG_SECRET, None, None, observed=False)
+                raise _not_authenticated(WRONG_SECRET) from None
             if self.mode is AccessMode.ENFORCE:
                 raise
             return caller
+
+    def _with_another_secret(self, text: str, user: str) -> TokenRecord | None:
+        """Returns the token or password that a login names, unless `text` is that token."""
+        if (given := presented(text)) is not None and (token := self._tokens.get(given.token_id)):
+            return None if given.is_that_of(token) else token
+        named = (one for one in self._tokens.values() if user in (one.name, PREFIX + one.token_id))
+        return next(named, None) if user else None
 
     def login_failed(self, caller: Caller, refused: RpcError) -> None:
         """Writes a rejected token or certificate to the audit log, with the id of the token if it is known."""

@@ -13,9 +13,6 @@ from magnetar.auth.permissions import Permissions
 from magnetar.metadata.model.access_records import AclOperation, AclRecord, Action, GrantRecord, ResourceType
 from magnetar.node.authorization import Resource, Rule
 
-NAMED_MAX = 20
-"""The maximum number of principals that a notice names."""
-
 _ANY_NAME = "\0"
 """A name that only a pattern for all names matches."""
 
@@ -67,15 +64,6 @@ def candidates(existing: Sequence[Named], topics: str) -> Iterator[Named]:
         if not existing[index].topic.startswith(start):
             return
         yield existing[index]
-
-
-def exposure_notice(principals: Sequence[str]) -> str:
-    more = f" and {len(principals) - NAMED_MAX} more" if len(principals) > NAMED_MAX else ""
-    return (
-        f"{', '.join(principals[:NAMED_MAX])}{more} can acknowledge and delete subscriptions for which they have no "
-        "group ACL: preview the remedy with `magnetar access group-acls required --dry-run`, or choose optional to "
-        "hide this notice"
-    )
 
 
 def _reads_group(acl: AclRecord) -> bool:

@@ -5,7 +5,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequen
 from dataclasses import replace
 
 from magnetar.auth.authorizer import AccessView
-from magnetar.auth.exposure import Exposure, Named, candidates, exposure_notice
+from magnetar.auth.exposure import Exposure, Named, candidates
 from magnetar.auth.grants import topics_cover
 from magnetar.auth.stored_settings import change_settings
 from magnetar.catalog.errors import operation_refused
@@ -13,7 +13,7 @@ from magnetar.metadata import listing
 from magnetar.metadata.cluster.barrier import access_warning
 from magnetar.metadata.cluster.feature_level import feature_blocker
 from magnetar.metadata.model.access_codec import group_acls_from_message, group_acls_to_message
-from magnetar.metadata.model.access_records import GroupAcls, ResourceType
+from magnetar.metadata.model.access_records import GroupAcls
 from magnetar.metadata.model.codec import DamagedRecord
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.levels import GROUP_ACLS
@@ -88,16 +88,6 @@ class GroupAclAdmin:
             if not is_hidden(name):
                 found.add(Named(topic, name, False))
         return sorted(found)
-
-
-async def exposure_notices(view: AccessView) -> list[str]:
-    """Returns a health notice if the cluster has group ACLs that can be bypassed, and no operator has decided."""
-    if not view.is_enforced or view.group_acls is not GroupAcls.UNDECIDED:
-        return []
-    if not any(acl.resource_type is ResourceType.GROUP for acl in view.known_acls()):
-        return []
-    exposed = list({exposure.principal: None async for exposure, _ in _exposed(view)})
-    return [exposure_notice(exposed)] if exposed else []
 
 
 async def _exposed(view: AccessView) -> AsyncIterator[tuple[Exposure, str]]:

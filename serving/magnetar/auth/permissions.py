@@ -1,14 +1,16 @@
 """Decides what a caller may do, from the grants and the stored ACLs of its principal and of its groups.
 
-1. READ, WRITE and ALL on topics are grants. The other ACLs are stored, and allow only Kafka's requests.
+1. READ, WRITE and ALL on topics are grants. The other ACLs are stored, and allow only Kafka's requests,
+   except that READ on a group also allows the subscription of that name.
 2. A principal without ACLs for groups or transactional ids may use those as far as its grants on topics allow.
 3. Its first such ACL makes the principal *restricted*. It then needs an ACL for each transactional id, and for each
    consumer group that no grant names as its subscription. The deletion of such an ACL leaves a marker, which keeps the
    principal restricted, so a deletion never widens access.
-4. If group ACLs are *required*, a subscription counts as the consumer group of the same name, and `consume` for all
-   subscriptions allows neither. Only `admin` of an unrestricted principal still allows every name on its topics,
-   because that principal can grant itself any of them.
-5. A user has the grants and ACLs of its groups at the identity provider too. A restricted group limits only its own
+4. For a principal with a group ACL or a marker, a subscription counts as the consumer group of the same name, so that
+   the restriction holds in every protocol.
+5. If group ACLs are *required*, that is so for everyone, and `consume` for all subscriptions allows no name. Only
+   `admin` of an unrestricted principal still allows every name on its topics, because it can grant itself any of them.
+6. A user has the grants and ACLs of its groups at the identity provider too. A restricted group limits only its own
    grants, so joining a group never narrows access, and leaving one never widens it.
 
 Pure: this module does no I/O.
@@ -22,7 +24,7 @@ from urllib.parse import unquote
 
 from magnetar.auth.acls import EVERY, PrincipalAcls, missing_acl_message
 from magnetar.auth.grants import allowing, denial_message
-from magnetar.metadata.model.access_records import AclOperation, AclRecord, Action, GrantRecord
+from magnetar.metadata.model.access_records import AclOperation, AclRecord, Action, GrantRecord, ResourceType
 from magnetar.node.authorization import ANONYMOUS, Resource, Rule
 from magnetar.wire.names import LINK, NON_DURABLE, SCHEDULE_SUFFIX
 
@@ -42,12 +44,19 @@ class Permissions:
         restricted = {acl.principal for acl in acls if acl.restricts}
         self._is_restricted = bool(restricted)
         self._unrestricted = [one for one in grants if restricted.isdisjoint((principal, one.principal))]
-        self._of_groups = [
-            *(_only(Action.CONSUME, one) for one in grants if one.subscriptions != EVERY),
-            *(_only(Action.ADMIN, one) if requires_group_acls else one for one in self._unrestricted),
+        self._of_groups = self._allowing_names(restricted)
+        bound = {acl.principal for acl in acls if acl.resource_type is ResourceType.GROUP}
+        self._has_group_acls = bool(bound)
+        self._of_subscriptions = self._of_groups if requires_group_acls else self._allowing_names(bound)
+
+    def _allowing_names(self, restricted: set[str]) -> list[GrantRecord]:
+        """Returns the parts of the grants that allow a name without an ACL, given the principals that need ACLs."""
+        free = (one for one in self.grants if restricted.isdisjoint((self.principal, one.principal)))
+        found = [
+            *(_only(Action.CONSUME, one) for one in self.grants if one.subscriptions != EVERY),
+            *(_only(Action.ADMIN, one) if self._requires_group_acls else one for one in free),
         ]
-        """The parts of the grants that allow a consumer group without an ACL."""
-        self._of_groups.sort(key=lambda one: one.principal != principal)
+        return sorted(found, key=lambda one: one.principal != self.principal)
 
     def allowance(self, rule: Rule, resource: Resource | None) -> Allowance | None:
         """Returns a record that allows the request, or None."""
@@ -56,7 +65,8 @@ class Permissions:
         if resource.transactional_id:
             return self._of_transactional_id(rule, resource)
         if self._is_group(rule, resource):
-            return allowing(self._of_groups, rule, resource) or self._by_group_acl(resource)
+            grants = self._of_groups if resource.operation else self._of_subscriptions
+            return allowing(grants, rule, resource) or self._by_group_acl(resource)
         grant = allowing(self.grants, rule, resource)
         return grant or (self.indexed_acls.allowing(resource) if resource.operation else None)
 
@@ -67,19 +77,22 @@ class Permissions:
         if resource is None:
             return denial_message(self.principal, rule, resource)
         is_group = self._is_group(rule, resource)
-        if is_group and self._requires_group_acls and allowing(self.grants, rule, resource):
-            return _missing_name_message(self.principal, resource)
+        needs_name = is_group and (self._requires_group_acls or not resource.operation)
+        if needs_name and allowing(self.grants, rule, resource):
+            why = "the cluster requires group ACLs" if self._requires_group_acls else "its group ACLs limit it"
+            return _missing_name_message(self.principal, resource, why)
         needs_acl = self._is_restricted and resource.operation and (is_group or resource.transactional_id)
         if needs_acl and self.indexed_acls.allowing(resource) is None:
             return missing_acl_message(self.principal, resource)
-        return denial_message(self.principal, rule, resource, needs_name=is_group and self._requires_group_acls)
+        return denial_message(self.principal, rule, resource, needs_name=needs_name)
 
     def _is_group(self, rule: Rule, resource: Resource) -> bool:
         """Returns whether the request names a consumer group, or a subscription that counts as one."""
         if resource.operation:
             return bool(resource.subscription)
+        is_bound = self._requires_group_acls or self._has_group_acls
         # The handler for the subscription of geo-replication checks `admin`.
-        return self._requires_group_acls and rule is Rule.CONSUME and resource.subscription not in ("", LINK)
+        return is_bound and rule is Rule.CONSUME and resource.subscription not in ("", LINK)
 
     def _by_group_acl(self, resource: Resource) -> AclRecord | None:
         """Returns the ACL for a consumer group, provided that the caller may also use the topic of the request."""
@@ -106,12 +119,12 @@ def _only(action: Action, grant: GrantRecord) -> GrantRecord:
     return replace(grant, actions=grant.actions & {action})
 
 
-def _missing_name_message(principal: str, resource: Resource) -> str:
+def _missing_name_message(principal: str, resource: Resource, why: str) -> str:
     name = ascii(resource.subscription.removesuffix(NON_DURABLE)[:255])[1:-1]
     topic = resource.topic.removesuffix(SCHEDULE_SUFFIX) or "TOPIC"
     who = "a client without a token" if principal == ANONYMOUS else principal
     return (
-        f"{who} has no permission for this subscription or group, and the cluster requires group ACLs: an "
+        f"{who} has no permission for this subscription or group, and {why}: an "
         f"administrator can allow READ on the group with kafka-acls, or run `magnetar access grant "
         f"{quote(principal)} consume {topic} --subscription NAME` (subscription=`{name}`)"
     )

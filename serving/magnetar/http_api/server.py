@@ -138,7 +138,7 @@ class BrokerHttpServer:
         interfaces the broker cannot know which host names are legitimate.
         """
         if "origin" in request.headers:
-            raise SchemaProblem(RegistryCode.WRONG_HOST, NO_WEB_PAGES)
+            raise SchemaProblem(RegistryCode.FROM_WEB_PAGE, NO_WEB_PAGES)
         if (
             self._is_loopback
             and request.scope["scheme"] == "http"

@@ -81,7 +81,7 @@ async def _start(settings: BookieSettings, repair_bookie: str | None, parts: Sta
 
     certificate = await own_certificate("bookie", settings, registry, parts)
     for folder in filter(None, (settings.wal_dir, settings.data_dir)) if certificate is not None else ():
-        keep_private(Path(folder).expanduser(), "*")
+        keep_private(Path(folder), "*")
     modes: list[FollowedMode] = []
     context = None if certificate is None else certificate.context
     http = start_http(

@@ -12,6 +12,7 @@ def keep_private(folder: Path, *patterns: str) -> None:
     The folder itself is unchanged, because it may be a mount point or hold other files. If it has the setgid bit, as
     Kubernetes sets it for `fsGroup`, it is shared on purpose, and its group keeps its permissions.
     """
+    folder = folder.expanduser()
     closed = 0o007 if _is_shared(folder) else 0o077
     os.umask(os.umask(0o077) | closed)
     for path in (path for pattern in patterns for path in folder.glob(pattern)):

@@ -9,6 +9,7 @@ from enum import IntEnum
 class RegistryCode(IntEnum):
     """A registry error code. Its first three digits are the HTTP status of the response."""
 
+    FROM_WEB_PAGE = 403
     NO_PATH = 404
     NO_METHOD = 405
     BODY_TOO_LARGE = 413

@@ -43,21 +43,6 @@ async def test_a_cluster_with_a_shared_address_is_unhealthy(shared):
     assert f"the same address {shared.kafka_address}" in problem
 
 
-@pytest.mark.parametrize("choice", ["required", "optional"])
-async def test_principals_that_can_bypass_group_acls_are_named_until_an_operator_has_chosen(shared, choice):
-    async def notices():
-        return [one for one in (await shared.admin.cluster.health()).notices if "group-acls" in one]
-
-    for name in "bc":
-        await shared.admin.access.grant(f"token:{name}", "orders", "consume")
-    await shared.admin.access.grant("token:named", "orders", "consume", subscriptions="own")
-    assert await notices() == []
-    await shared.allow_group("token:b", "b.*")
-    assert [one.partition(" can ")[0] for one in await notices()] == ["token:b, token:c"]
-    await shared.admin.access.group_acls(choice)
-    assert await notices() == []
-
-
 async def test_no_consumer_hides_the_view_of_offsets_by_using_its_name(shared):
     view, token = "__consumer_offsets", await shared.token("root")
     for opening in (shared.root.stream_consumer(view, subscription="look"), shared.root.reader(view, create=True)):

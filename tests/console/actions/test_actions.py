@@ -252,6 +252,7 @@ async def test_grants_and_tokens_are_listed_and_revoked(browser: httpx.AsyncClie
     token = await access.tokens.create("ann", expires=timedelta(days=1))
     await access.grant("token:ann", "shop/us/*", "consume")
     await change(browser, "/access/change/grant", principal="token:ann", actions="produce, consume", topics="shop/eu/*")
+    await access.mode("observe")
     await access.kafka_acls.create(KafkaAcl("token:ann", "read", "group", "<b>", prefixed=True))
     page = await browser.get("/access")
     assert "token:ann read group" in main_text(page)

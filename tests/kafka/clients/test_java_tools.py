@@ -48,7 +48,8 @@ async def test_offsets_of_a_group_are_reset_and_settings_changed(bootstrap, topi
     assert "retention.ms=3600000" in await tool("ConfigCommand", bootstrap, "--describe", "--topic", topic)
 
 
-async def test_acls_are_added_listed_and_removed(bootstrap, topic):
+async def test_acls_are_added_listed_and_removed(bootstrap, topic, native):
+    await native.admin.access.mode("observe")
     acl = ("--topic", topic, "--allow-principal", "User:ann", "--producer", "--transactional-id", "t", "--idempotent")
     acl += ("--consumer", "--group", "g")
     await tool("AclCommand", bootstrap, "--add", *acl)

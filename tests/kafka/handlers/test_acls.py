@@ -17,6 +17,7 @@ from confluent_kafka.admin import (
     ResourceType,
 )
 
+from magnetar.client import KafkaAcl, OrderRefused
 from magnetar.kafka.protocol.apis import ApiKey
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.kafka.protocol.principals import principal_of, user_of
@@ -44,7 +45,7 @@ from testing.kafka_acls import (
     acl,
     selecting,
 )
-from testing.secured_kafka import broker, ca
+from testing.secured_kafka import broker, ca, user
 
 __all__ = ["broker", "ca"]
 
@@ -52,13 +53,18 @@ REFUSED = ErrorCode.CLUSTER_AUTHORIZATION_FAILED
 
 
 @pytest.fixture
-async def client(bootstrap) -> AsyncIterator[AclClient]:
+async def observed(native) -> None:
+    await native.admin.access.mode("observe")
+
+
+@pytest.fixture
+async def client(bootstrap, observed) -> AsyncIterator[AclClient]:
     async with AclClient(bootstrap) as client:
         yield client
 
 
 @pytest.fixture
-async def tokens(native) -> dict[str, str]:
+async def tokens(native, observed) -> dict[str, str]:
     """Enforces access control. `tenant` administers the topics `app-*`, and `reader` may only consume."""
     access, found = native.admin.access, {}
     for name, topics, action in (
@@ -76,8 +82,33 @@ def granted(broker, principal: str = "token:ann") -> set[tuple[str, str]]:
     return {(grant.topics, action.value) for grant in broker.access.grants_of(principal) for action in grant.actions}
 
 
+async def test_no_acl_is_accepted_while_access_control_is_off(broker, client, native):
+    await native.admin.access.mode("off")
+    assert await client.create(acl(), acl(resource_type=GROUP)) == [ErrorCode.SECURITY_DISABLED] * 2
+    with pytest.raises(OrderRefused, match="access mode observe"):
+        await native.admin.access.kafka_acls.create(KafkaAcl("token:ann", "read", "group", "g"))
+    assert await client.names() == []
+
+
+@pytest.mark.parametrize("mode", ["off", "observe"])
+async def test_unless_observed_the_wrong_secret_of_a_known_user_never_logs_in(bootstrap, native, mode):
+    await native.admin.access.mode(mode)
+    token = (await native.admin.access.tokens.create("ann", expires=timedelta(hours=1))).secret
+
+    async def logs_in(name, password):
+        async with AclClient(bootstrap) as client:
+            await client.ask(ApiKey.SASL_HANDSHAKE, mechanism="PLAIN")
+            response = await client.ask(ApiKey.SASL_AUTHENTICATE, auth_bytes=f"\0{name}\0{password}".encode())
+        return response["error_code"] != ErrorCode.SASL_AUTHENTICATION_FAILED
+
+    for login in (("ann", token), ("unknown", "dummy")):
+        assert await logs_in(*login)
+    for login in (("ann", "wrong"), (user(token), "wrong"), ("unknown", f"{token}x")):
+        assert await logs_in(*login) == (mode == "observe")
+
+
 @pytest.mark.slow
-async def test_a_real_client_lists_and_deletes_exactly_what_it_has_created(broker, bootstrap):
+async def test_a_real_client_lists_and_deletes_exactly_what_it_has_created(broker, bootstrap, observed):
     admin, literal = AdminClient({"bootstrap.servers": bootstrap}), ResourcePatternType.LITERAL
     bindings = [
         AclBinding(kind, name, pattern, "User:ann", "*", operation, AclPermissionType.ALLOW)

@@ -71,7 +71,7 @@ class AccessGrant:
 
 @dataclass(frozen=True, slots=True)
 class KafkaAcl:
-    """One of Kafka's ACLs that is not a grant. It applies only to Kafka's protocol, unless group ACLs are required.
+    """One of Kafka's ACLs that is not a grant. It applies only to Kafka's protocol, unless it is for a group.
 
     Attributes:
         principal: "token:NAME", "user:SUBJECT", "group:NAME", "cert:NAME" or "anonymous".
@@ -468,8 +468,8 @@ class AccessControl(AdminCalls):
 
         Args:
             rule: With "required", a principal may use only the subscriptions and consumer groups that one of its group
-                ACLs or grants names, in every protocol. With "optional", group ACLs limit only the Kafka clients of
-                principals that have one. None keeps the current rule.
+                ACLs or grants names, in every protocol. With "optional", that holds only for the principals that have
+                a group ACL. None keeps the current rule.
             dry_run: If true, nothing is changed.
 
         Returns:

@@ -38,7 +38,7 @@ class GroupAcls(Enum):
     """Whether each subscription and consumer group needs a permission for its name (`auth/permissions.py`)."""
 
     UNDECIDED = "undecided"
-    """Like OPTIONAL, but health reports the principals that can bypass group ACLs."""
+    """No operator has chosen a rule, which has the effect of OPTIONAL."""
     OPTIONAL = "optional"
     REQUIRED = "required"
 

@@ -366,6 +366,10 @@ def _checked(message: pb.Grant, *, is_revoked: bool) -> GrantRecord:
         return grant
     if not grant.actions or not message.topics:
         raise invalid_argument("a grant needs topics and at least one action: produce, consume, admin, view or operate")
+    if Action.ADMIN in grant.actions and grant.subscriptions != "*":
+        raise invalid_argument(
+            "admin cannot be limited to some subscriptions: grant consume for them, or admin without subscriptions"
+        )
     if Action.OPERATE in grant.actions and grant.principal.startswith(CERTIFICATE_PREFIX):
         raise invalid_argument(
             "a client's certificate cannot operate the cluster: issue an operator's certificate from the cluster's CA"

@@ -7,7 +7,6 @@ from dataclasses import asdict
 from itertools import islice
 
 from magnetar.auth.authorizer import AccessView
-from magnetar.auth.group_acl_admin import exposure_notices
 from magnetar.broker.admin.tier import TierAdmin
 from magnetar.broker.health.checks import Finding, Findings, commands_in, without_kafka_port, without_pulsar_port
 from magnetar.broker.health.client_addresses import shared_addresses, without_certificate_port
@@ -195,7 +194,7 @@ class HealthAdmin:
         if not versions.obstacle(UNDO) and await self._store.get(self._keyspace.undo()) is None:
             findings.of_bookies.append(NOT_CHOSEN)
         findings.of_brokers += without_kafka_port(brokers.values()) + without_pulsar_port(brokers.values())
-        findings.of_brokers += unfinished_restores(summaries.topics) + await exposure_notices(self._access)
+        findings.of_brokers += unfinished_restores(summaries.topics)
         findings.of_brokers += without_certificate_port(brokers.values())
         findings.link_problems += shared_addresses(brokers.values())
         sealed = SealedShards()

@@ -10,16 +10,17 @@ from functools import partial
 from itertools import chain
 
 from magnetar.auth.acl_records import may_create
-from magnetar.auth.acl_validation import UnsupportedAcl
+from magnetar.auth.acl_validation import ACCESS_IS_OFF, UnsupportedAcl
 from magnetar.auth.grants import allowing
 from magnetar.broker_api.api import BrokerApi
 from magnetar.catalog.errors import operation_refused
 from magnetar.kafka.handlers.native_admin import NativeCalls
 from magnetar.kafka.protocol.acls import Acl, acl_of, acls_of, matches, record_of
 from magnetar.kafka.protocol.apis import ApiKey, Handlers, KafkaRequest, Message, Response
+from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.kafka.protocol.slices import in_slices
 from magnetar.metadata.model.access_codec import grant_to_message
-from magnetar.metadata.model.access_records import AclOperation, AclRecord, GrantRecord, ResourceType
+from magnetar.metadata.model.access_records import AccessMode, AclOperation, AclRecord, GrantRecord, ResourceType
 from magnetar.metadata.model.levels import KAFKA_ACLS
 from magnetar.node.authorization import Resource, Rule
 from magnetar.node.rpc import Context
@@ -68,6 +69,9 @@ class AclRequests:
 
     async def _create_acls(self, request: KafkaRequest) -> Response:
         calls, creations = NativeCalls(request, self._broker.authorizer), request.body["creations"]
+        if self._broker.access.mode is AccessMode.OFF:
+            refusal = {"error_code": ErrorCode.SECURITY_DISABLED, "error_message": ACCESS_IS_OFF}
+            return {"results": [refusal] * len(creations)}
         ranked = [(self._rank(creation), number) async for number, creation in in_slices(enumerate(creations))]
         results = {
             number: await calls.outcome(partial(self._create, request, creations[number]))

@@ -13,7 +13,7 @@ from weakref import WeakKeyDictionary
 from magnetar.auth.static_tokens import is_token_id
 from magnetar.kafka.protocol.apis import ApiKey, Handlers, KafkaConnection, KafkaRequest, Response
 from magnetar.kafka.protocol.errors import ErrorCode
-from magnetar.kafka.protocol.sasl import Mechanism, SaslError, ScramServer, offered, token_in
+from magnetar.kafka.protocol.sasl import Mechanism, SaslError, ScramServer, offered, token_in, user_in
 from magnetar.metadata.model.access_records import TokenRecord
 from magnetar.node.authorization import Caller, PortKind, Rule
 from magnetar.node.rpc import RpcError
@@ -68,7 +68,9 @@ class SaslHandler:
             if exchange.sends_token:
                 # Loopback traffic cannot be eavesdropped on, so it counts as encrypted.
                 caller = replace(connection.caller, port=PortKind.CLIENTS)
-                caller = await self._access.authenticate(token_in(exchange, message), caller)
+                caller = await self._access.authenticate(
+                    token_in(exchange, message), caller, user_in(exchange, message)
+                )
                 return self._admitted(connection, caller, b"")
             scram = ScramServer(exchange, message, secrets.token_hex(NONCE_BYTES))
             token_id = scram.token_id if is_token_id(scram.token_id) else ""

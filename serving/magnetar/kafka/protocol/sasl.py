@@ -64,6 +64,11 @@ def token_in(mechanism: Mechanism, message: bytes) -> str:
     raise _malformed(mechanism)
 
 
+def user_in(mechanism: Mechanism, message: bytes) -> str:
+    """Returns the user name in a message that `token_in` accepts, or "" if the mechanism sends none."""
+    return message.decode().split("\0")[1] if mechanism is Mechanism.PLAIN else ""
+
+
 class ScramServer:
     """The server side of one SCRAM exchange.
 
