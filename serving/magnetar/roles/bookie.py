@@ -50,9 +50,17 @@ def run_bookie(settings: BookieSettings, on_ready: Callable[[Ready], None], repa
     restores = RestoreWatch()
 
     async def start(parts: Stack) -> Ready:
+        _keep_files_private(settings)
         return await _start(settings, repair_bookie, parts, restores)
 
     run_role(settings, start, on_ready, (BookieStartError,), restores.until_restored)
+
+
+def _keep_files_private(settings: BookieSettings) -> None:
+    if settings.tls_dir:
+        keep_private(settings.data_dir, "*")
+        if settings.wal_dir:
+            keep_private(Path(settings.wal_dir), "*")
 
 
 async def _start(settings: BookieSettings, repair_bookie: str | None, parts: Stack, restores: RestoreWatch) -> Ready:
@@ -80,8 +88,6 @@ async def _start(settings: BookieSettings, repair_bookie: str | None, parts: Sta
         return [*started[0].rollout_problems(), *gaps, *(one for part in repairing for one in part.rollout_problems())]
 
     certificate = await own_certificate("bookie", settings, registry, parts)
-    for folder in filter(None, (settings.wal_dir, settings.data_dir)) if certificate is not None else ():
-        keep_private(Path(folder), "*")
     modes: list[FollowedMode] = []
     context = None if certificate is None else certificate.context
     http = start_http(
