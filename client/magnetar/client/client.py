@@ -395,8 +395,8 @@ class Client(OnlyAsync):
                 shard.
             stop: If LATEST, iteration stops at the position where the topic ended when the reader was opened.
             by_time: If true, messages from all shards are merged in order of publish time. The merge waits for each
-                shard that may have more messages. If such a shard sends nothing for one second, the reader continues
-                without it.
+                shard that has more messages, but only for one second for a shard that became unreachable after its last
+                message. At the end of the topic, messages that are published at nearly the same time may be swapped.
             shards: The only shards to read; their child shards are not read. None reads all shards. This is useful for
                 sampling a few messages from a large topic.
             create: Whether to create the topic if it does not exist. By default, only a reader without `stop` does.

@@ -55,6 +55,29 @@ async def test_a_reader_gets_shards_side_by_side(cluster: ScriptedCluster, clien
     assert times == sorted(times)
 
 
+@pytest.mark.parametrize("is_cut", [False, True], ids=["slow", "unreachable"])
+@pytest.mark.parametrize("stop", [LATEST, None])
+async def test_a_shard_with_more_messages_is_waited_for(cluster, client, monkeypatch, stop, is_cut) -> None:
+    monkeypatch.setattr(publish_order_task, "SILENT_S", 0)
+    topic = cluster.create("clicks", shards=2)
+    slow = await cluster.broker()
+    far = list(topic.shards.values())[1]
+    cluster.move(far, slow)
+    async with client.producer("clicks", batching=Batching(max_messages=1)) as producer:
+        await producer.send_many([b"x"] * 20, [f"k{number}" for number in range(20)])
+    slow._deliver = lambda session: None
+    async with client.reader("clicks", stop=stop, by_time=True) as reader:
+        with monkeypatch.context() as outage:
+            if is_cut:
+                outage.setattr(cluster, "on_reader", lambda: error("UNAVAILABLE"))
+                slow.cut()
+            assert await reader.receive_batch(20, timeout=0.1) == []
+        del slow._deliver
+        slow.cut()
+        times = [(await reader.receive(timeout=30)).publish_time for _ in range(20)]
+    assert times == sorted(times)
+
+
 async def test_a_shard_that_is_out_of_reach_is_not_waited_for(
     cluster: ScriptedCluster, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:

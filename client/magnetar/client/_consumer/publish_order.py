@@ -1,8 +1,8 @@
 """Merges the batches of several shards in the order of their publish times.
 
 Each shard delivers its own messages in that order. The oldest message overall is therefore known once every shard
-either has delivered something or is known to have nothing more. Until then the application receives nothing, unless a
-shard stays silent for too long.
+either has delivered something or is known to have nothing more. Until then the application receives nothing, unless the
+caller passes over a shard.
 
 Pure: this module does no I/O.
 """

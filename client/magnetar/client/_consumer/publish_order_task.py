@@ -11,11 +11,15 @@ from magnetar.client._core.lifetime import Lifetime
 from magnetar.client._fetcher.shard_fetcher import ReaderFetcher
 
 SILENT_S = 1.0
-"""How long other shards wait for a shard that may have more messages. Its broker may be unreachable."""
+"""How long other shards wait for a shard that had no more messages when its connection was lost."""
 
 
 class OrderedTopic(SingleTopic):
-    """Merges shards by publish time and skips shards that stay silent for SILENT_S."""
+    """Merges shards by publish time.
+
+    A shard that has more messages is waited for without a limit, because a slow broker, a takeover or a pause of this
+    process must not change the order. If the shard stays unreachable, the application gets the usual error.
+    """
 
     def __init__(self, lifetime: Lifetime, topic: str, topic_settings: TopicSettings, **settings: Any) -> None:
         self._ordered = OrderedReceiveQueue(self._awaited)
@@ -32,8 +36,8 @@ class OrderedTopic(SingleTopic):
 
     async def next_arrival(self) -> None:
         order = self._ordered.order
-        missing = order.missing()
-        if not missing:
+        if not self._lost_at_end():
+            order.waits_until = None
             return await self.change()
         if order.waits_until is None:
             order.waits_until = asyncio.get_running_loop().time() + SILENT_S
@@ -41,4 +45,9 @@ class OrderedTopic(SingleTopic):
             async with asyncio.timeout_at(order.waits_until):
                 await self.change()
         except TimeoutError:
-            order.pass_over(missing)
+            order.pass_over(self._lost_at_end())
+
+    def _lost_at_end(self) -> list[int]:
+        """Returns the awaited shards that are not known to have more messages."""
+        missing = map(self.topic_consumer.fetchers.__getitem__, self._ordered.order.missing())
+        return [one.shard_id for one in missing if isinstance(one, ReaderFetcher) and one.is_lost_at_end]

@@ -623,6 +623,17 @@ class ReaderFetcher(ShardFetcher):
     ) -> None:
         progress = ReaderPosition(stop_at_end=owner.core.stop_at_end)
         super().__init__(cluster, topic, location, owner, progress, messages=messages, bytes_=bytes_)
+        self._was_caught_up = False
+
+    @property
+    def is_lost_at_end(self) -> bool:
+        """Whether the shard is disconnected, and had delivered all its messages before that."""
+        return not self._is_open and self._was_caught_up
+
+    def _lost(self) -> None:
+        if self._is_open:
+            self._was_caught_up = self._delivered_all
+        super()._lost()
 
     @property
     def finished(self) -> bool:
