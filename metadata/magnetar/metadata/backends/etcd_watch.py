@@ -125,9 +125,9 @@ class EtcdWatch:
         self._position = WatchPosition(prefix, from_revision)
         self._on_close = on_close
         self._backoff = ExponentialBackoff(channel.rng.random)
-        # None marks the end of the watch.
-        self._events: asyncio.Queue[WatchEvent | Exception | None] = asyncio.Queue(EVENTS_WAITING_MAX)
-        self._ended = channel.closed
+        self._events: asyncio.Queue[WatchEvent | Exception] = asyncio.Queue(EVENTS_WAITING_MAX)
+        if channel.closed:
+            self._events.shutdown()
         self._pump = asyncio.create_task(self._run(), name=f"metadata-watch {prefix}")
 
     @property
@@ -139,38 +139,32 @@ class EtcdWatch:
         return self
 
     async def __anext__(self) -> WatchEvent:
-        event = None if self._ended else await self._events.get()
-        if event is None:
-            self._ended = True
-            raise StopAsyncIteration
+        try:
+            event = await self._events.get()
+        except asyncio.QueueShutDown:
+            raise StopAsyncIteration from None
         if isinstance(event, Exception):
-            self._ended = True
             raise event
-        if isinstance(event, Reset):
-            self._ended = True
         return event
 
     async def close(self) -> None:
-        self._ended = True
         self._on_close(self)
         self._pump.cancel()
+        self._events.shutdown(immediate=True)
         await asyncio.gather(self._pump, return_exceptions=True)
-        while not self._events.empty():
-            self._events.get_nowait()
-        self._events.put_nowait(None)
 
     async def _run(self) -> None:
         try:
-            over = False
-            while not over:
-                over = await self._follow()
-                if not over:
-                    await asyncio.sleep(self._backoff.next_s())
+            while not await self._follow():  # noqa: ASYNC110
+                await asyncio.sleep(self._backoff.next_s())
         except MetadataError as error:
-            await self._events.put(None if self._channel.closed else error)
+            if not self._channel.closed:
+                await self._events.put(error)
         except Exception as error:
             log.exception("a metadata watch failed", prefix=self._prefix)
             await self._events.put(MetadataError(f"a metadata watch failed: prefix=`{self._prefix}` error=`{error!r}`"))
+        finally:
+            self._events.shutdown()  # The reader still gets the events that are queued.
 
     async def _follow(self) -> bool:
         """Delivers the events of one stream. Returns True if the watch has ended, False if it needs a new stream."""
