@@ -11,7 +11,7 @@ from contextlib import suppress
 
 import pytest
 import structlog
-from hypothesis import HealthCheck, settings
+from hypothesis import HealthCheck, given, settings, strategies
 
 import magnetar.wire.grpc_environment  # noqa: F401  Servers run in this process, and need the settings of a command.
 
@@ -52,6 +52,8 @@ def pytest_timeout_set_timer() -> Generator[None, object, object]:
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:
     """Excludes the collected modules and tests from garbage collection, because they live until the run ends."""
+    # The first test registers Hypothesis's random generator, and would warn if the generator's owner were frozen.
+    given(strategies.none())(lambda nothing: None)()
     gc.disable()
     try:
         return (yield)

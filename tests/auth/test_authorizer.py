@@ -118,9 +118,8 @@ async def provider(tmp_path: Path) -> JwtTokens:
 
 
 def signed(**claims: object) -> str:
-    return jwt.encode(
-        {"iss": "https://id.example", "aud": "production", "sub": "ann", "exp": 600} | claims, KEY, "ES256"
-    )
+    usual = {"iss": "https://id.example", "aud": "production", "sub": "ann", "exp": 600}
+    return jwt.encode(usual | claims, jwt.Key.load(KEY, "ES256"))
 
 
 @pytest.mark.slow

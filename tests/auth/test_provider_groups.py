@@ -28,7 +28,9 @@ KEY, ISSUER = ec.generate_private_key(ec.SECP256R1()), "https://id.example"
 
 
 def signed(**claims):
-    return jwt.encode({"iss": ISSUER, "aud": "test", "sub": "ann", "exp": time.time() + 600} | claims, KEY, "ES256")
+    return jwt.encode(
+        {"iss": ISSUER, "aud": "test", "sub": "ann", "exp": time.time() + 600} | claims, jwt.Key.load(KEY, "ES256")
+    )
 
 
 @pytest.fixture

@@ -34,7 +34,7 @@ KEY = ec.generate_private_key(ec.SECP256R1())
 
 def signed(key: ec.EllipticCurvePrivateKey) -> str:
     claims = {"iss": "https://id.example", "aud": "production", "sub": "ann", "exp": int(time.time()) + 600}
-    return jwt.encode(claims, key, "ES256")
+    return jwt.encode(claims, jwt.Key.load(key, "ES256"))
 
 
 @pytest.fixture

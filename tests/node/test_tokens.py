@@ -5,7 +5,6 @@ import hmac
 import json
 import ssl
 import threading
-import warnings
 from base64 import urlsafe_b64encode
 from collections.abc import Iterator
 from dataclasses import replace
@@ -61,7 +60,7 @@ def jwks(**keys: Any) -> bytes:
 
 def signed(key: Any = EC, algorithm: str = "ES256", key_id: str | None = "ec", **claims: Any) -> str:
     headers = {} if key_id is None else {"kid": key_id}
-    return jwt.encode({**CLAIMS, **claims}, key, algorithm, headers=headers)
+    return jwt.encode({**CLAIMS, **claims}, key and jwt.Key.load(key, algorithm), algorithm, headers=headers)
 
 
 def write(file: Path, content: bytes | None) -> None:
@@ -104,8 +103,7 @@ async def provider(source: Path, clocks: Clocks) -> JwtTokens:
 )
 async def test_a_valid_token_names_a_user(provider: JwtTokens, key: Any, algorithm: str, key_id: str) -> None:
     token = signed(key, algorithm, key_id)
-    with warnings.catch_warnings(action="error"):  # PyJWT warns of calls that its next version will refuse.
-        caller = await provider.identified(token, CALLER)
+    caller = await provider.identified(token, CALLER)
     assert (caller.principal, caller.ends_us, caller.peer) == ("user:ann", (NOW_S + 600) * 10**6, CALLER.peer)
 
 
@@ -139,9 +137,9 @@ def changed(token: str) -> str:
         (signed(iat=NOW_S - 90_000), "valid for longer"),
         (signed(sub=""), "no subject"),
         (signed(sub="ann\n"), "no subject"),
-        (jwt.encode({**CLAIMS, "exp": None}, EC, "ES256"), "not a number: exp"),
+        (jwt.encode({**CLAIMS, "exp": None}, jwt.Key.load(EC, "ES256")), "not a number: exp"),
         (signed(exp=10**400), "not a number: exp"),
-        (jwt.encode(CLAIMS, EC, "ES256", headers={"kid": "ec", "crit": ["b64"]}), "extensions"),
+        (jwt.encode(CLAIMS, jwt.Key.load(EC, "ES256"), headers={"kid": "ec", "crit": ["b64"]}), "extensions"),
         (signed(key_id="other"), "the token's key is not one of"),
         (signed(key_id=None), "the token's key is not one of"),
         ("a.b.c", "the token is not a JWT"),

@@ -28,7 +28,7 @@ User = Callable[[str], Client]
 
 def token(subject: str, key: ec.EllipticCurvePrivateKey = KEY) -> str:
     claims = {"iss": "https://id.example", "aud": "production", "sub": subject, "exp": int(time.time()) + 600}
-    return jwt.encode(claims, key, "ES256")
+    return jwt.encode(claims, jwt.Key.load(key, "ES256"))
 
 
 @pytest.fixture
