@@ -151,8 +151,7 @@ if __name__ == "__main__":
     assert sorted(stored(server, topic)) == [b"%d" % number for number in range(6)]
 
 
-def test_a_job_that_crashes_a_waiting_worker_of_a_pool_loses_nothing_of_earlier_jobs(server, monkeypatch):
-    monkeypatch.setenv("MAGNETAR_POOL_FLUSH", "wait")
+def test_a_job_that_crashes_a_worker_of_a_pool_loses_nothing_of_earlier_jobs(server):
     text = """
 import multiprocessing
 from magnetar.client import Batching
@@ -170,8 +169,7 @@ with multiprocessing.get_context("fork").Pool(1) as pool:
     assert stored(server, "before-crash") == [b"%d" % number for number in range(5)]
 
 
-def test_a_worker_that_waits_for_its_messages_does_not_delay_the_others_of_its_pool(server, monkeypatch):
-    monkeypatch.setenv("MAGNETAR_POOL_FLUSH", "wait")
+def test_a_worker_that_waits_for_its_messages_does_not_delay_the_others_of_its_pool(server):
     text = f"""
 import multiprocessing, signal
 events, (flushing, ready) = app.producer("unlocked"), multiprocessing.Pipe(duplex=False)
@@ -194,49 +192,6 @@ with multiprocessing.get_context("fork").Pool(2) as pool:
     with program(server, text) as process:
         assert "Traceback" not in process.communicate(timeout=WAIT_S)[1]
     assert stored(server, "unlocked") == [b"first", b"second"]
-
-
-def test_a_pools_worker_takes_further_jobs_while_its_results_wait(server):
-    text = f"""
-import multiprocessing, signal
-held, (started, ready) = app.producer("held"), multiprocessing.Pipe(duplex=False)
-def publish(number):
-    held.send_nowait(b"%d" % number)
-    ready.send(number)
-with multiprocessing.get_context("fork").Pool(1) as pool:
-    pool.apply(publish, [0])
-    os.kill({server._process.pid}, signal.SIGSTOP)
-    try:
-        results = pool.map_async(publish, range(1, 50), 1)
-        assert [started.recv() for _ in range(50) if started.poll(10)] == list(range(50))
-        assert not results.ready()
-    finally:
-        os.kill({server._process.pid}, signal.SIGCONT)
-    results.get()
-"""
-    with program(server, text) as process:
-        assert "Traceback" not in process.communicate(timeout=WAIT_S)[1]
-    assert stored(server, "held") == [b"%d" % number for number in range(50)]
-
-
-@pytest.mark.parametrize(("jobs_per_worker", "held_max"), [(2, 100), (None, 1)])
-def test_a_pool_gets_every_result_from_workers_that_end_or_hold_too_many(server, jobs_per_worker, held_max):
-    topic = uuid4().hex
-    text = f"""
-import multiprocessing
-from magnetar.client import Batching
-from magnetar.client.app import _pool_results
-_pool_results.HELD_RESULTS_MAX = {held_max}
-events = app.producer({topic!r}, batching=Batching(linger=1))
-def publish(number):
-    events.send_nowait(b"%d" % number)
-    return number
-with multiprocessing.get_context("fork").Pool(1, maxtasksperchild={jobs_per_worker}) as pool:
-    assert pool.map(publish, range(6), 1) == list(range(6))
-"""
-    with program(server, text) as process:
-        assert "Traceback" not in process.communicate(timeout=WAIT_S)[1]
-    assert stored(server, topic) == [b"%d" % number for number in range(6)]
 
 
 def test_messages_of_a_handler_that_logging_flushes_at_exit_are_stored(server):
@@ -542,29 +497,6 @@ def test_a_thread_keeps_its_message_and_its_client_until_a_second_signal(server,
         assert process.returncode == 0
         assert client.admin.subscriptions.describe(topic, "work").backlog_messages == signals - 1
     assert stored(server, f"{topic}-results") == [b"result"]
-
-
-@pytest.mark.parametrize("api", ["shared", "client", "consumer"])
-def test_a_worker_that_does_not_await_threads_returns_after_the_grace_period(app, api):
-    give_up, topic = threading.Event(), f"not-awaited-{api}"
-    app.producer(topic).send(b"x")
-    with app.connection() as client, client.queue_consumer(topic, subscription="work", start="earliest") as own:
-        queue = app.queue_consumer(topic, subscription="other") if api == "shared" else own
-        outcomes = []
-
-        def handle(message):
-            queue.stop()
-            outcomes.append(give_up.wait(WAIT_S))
-
-        runner, handlers = {"shared": app, "client": client, "consumer": own}[api], {queue: handle}
-        runner.run(handle if runner is own else handlers, grace=0.05, await_threads=False)
-        assert outcomes == []
-        give_up.set()
-    with (
-        app.connection() as client,
-        client.queue_consumer(topic, subscription="other" if api == "shared" else "work") as other,
-    ):
-        assert other.receive(WAIT_S).payload == b"x"
 
 
 def test_the_ack_timeout_ends_the_wait_for_a_thread(app):

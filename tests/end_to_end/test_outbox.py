@@ -483,7 +483,6 @@ async def test_a_session_locks_its_changed_rows_before_it_inserts_the_message(po
     sessions = sessionmaker(with_an_account(postgres_url), autoflush=False)
     with closing(scoped_session(sessions) if is_scoped else sessions()) as session:
         session.get(Account, 1).state = "paid"
-        Outbox("t", lock=False).send(session, b"paid")
         assert not is_locked(postgres_url)
         Outbox("t").send(session, b"paid")
         assert is_locked(postgres_url)

@@ -157,11 +157,3 @@ async def test_the_first_line_with_data_is_a_message(gateway):
             if line.startswith("data:"):
                 break
     assert '"payload":"2 tickets"' in line
-
-
-@pytest.mark.parametrize(("value", "fields"), [("true", {"event": "position", "data": {}}), ("false", {})])
-async def test_a_caller_chooses_the_first_event(gateway, value, fields):
-    await gateway.publish(b"{}")
-    async with gateway.events({"accept": "text/event-stream"}, position_event=value) as events:
-        first = await anext(events)
-    assert first == {"retry": "1000", "id": first["id"], **fields}

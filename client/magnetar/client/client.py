@@ -531,10 +531,9 @@ class Client(OnlyAsync):
         around: Around | None = None,
         health_port: int | None = None,
         health_host: str = "127.0.0.1",
-        await_threads: bool = True,
     ) -> None:
         """Runs a worker for each open queue consumer. See `magnetar.client.app.SharedClient.run`."""
-        group = WorkerGroup(QueueConsumer, handlers, concurrency, grace, around, awaits_threads=await_threads)
+        group = WorkerGroup(QueueConsumer, handlers, concurrency, grace, around)
         for consumer in handlers:
             consumer._core.check_usable(outages=False)
         loop = asyncio.get_running_loop()

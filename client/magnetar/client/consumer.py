@@ -567,8 +567,6 @@ class QueueConsumer(Consumer[ValueT_co]):
         concurrency: int = 8,
         grace: float = 30.0,
         stop_on: Sequence[signal.Signals] = STOP_SIGNALS,
-        await_returned: bool = True,
-        await_threads: bool = True,
     ) -> None:
         """Calls `handle(message)` for each message, until `stop` is called or the process receives a stop signal.
 
@@ -583,22 +581,17 @@ class QueueConsumer(Consumer[ValueT_co]):
             concurrency: The number of messages handled at the same time. With `key_ordered`, messages with the same key
                 are handled one after another.
             grace: Seconds that handlers have to finish after the stop. After that, or on a second signal, they are
-                cancelled and their messages go to other consumers. A thread cannot be cancelled.
+                cancelled and their messages go to other consumers. A thread cannot be cancelled, so it keeps its
+                message until it returns, its `ack_timeout` expires or a second signal arrives.
             stop_on: The stop signals. Handlers that the program installed earlier are called too, and are restored on
                 return. Only the main thread receives signals.
-            await_returned: Whether a message waits for the tasks and futures that its handler returns. With False, it
-                is acknowledged at once, so it is not redelivered if that work fails.
-            await_threads: Whether the worker keeps the messages of threads that outlast `grace`, and waits for them.
-                With False, it releases these messages and returns, so another consumer may repeat their work at once.
 
         Raises:
             InvalidArgument: An argument is invalid.
             MagnetarError: The consumer is unusable.
         """
         self._core.check_usable(outages=False)
-        worker = WorkerTask(
-            self._core, handle, concurrency, grace, awaits_returned=await_returned, awaits_threads=await_threads
-        )
+        worker = WorkerTask(self._core, handle, concurrency, grace)
         loop = asyncio.get_running_loop()
         with calling_on(stop_on, lambda: worker.on_signal(loop.call_soon_threadsafe)):
             await worker.run()

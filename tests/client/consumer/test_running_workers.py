@@ -605,23 +605,7 @@ async def test_a_worker_says_once_that_it_waits_for_returned_tasks(client, queue
         return asyncio.create_task(asyncio.sleep(0.01))
 
     await queue.run(handle, stop_on=(), grace=3600)
-    assert caplog.text.count("await_returned=False") == 1
-
-
-@pytest.mark.parametrize("wrap", [lambda task: task, lambda task: [task]])
-async def test_returned_tasks_outlive_their_messages_on_request(client, queue, shard, wrap) -> None:
-    await send(client, b"0", b"1", b"2")
-    tasks = []
-
-    async def handle(message: Message) -> object:
-        tasks.append(asyncio.create_task(asyncio.Event().wait()))
-        if len(tasks) == 3:
-            queue.stop()
-        return wrap(tasks[-1])
-
-    await queue.run(handle, concurrency=1, stop_on=(), await_returned=False)
-    assert len(shard.subscriptions["w"].acked) == 3
-    assert all(task.cancel() for task in tasks)
+    assert caplog.text.count("return None") == 1
 
 
 @pytest.mark.parametrize("is_cyclic", [False, True])

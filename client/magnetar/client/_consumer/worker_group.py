@@ -35,8 +35,6 @@ class WorkerGroup[ConsumerT]:
         concurrency: int | Mapping[ConsumerT, int],
         grace_s: float,
         around: Around | None,
-        *,
-        awaits_threads: bool = True,
     ) -> None:
         """Validates the arguments of `run`, whose consumers must be instances of `kind`. Raises InvalidArgument."""
         if not isinstance(handlers, Mapping) or not handlers or not all(isinstance(one, kind) for one in handlers):
@@ -51,7 +49,6 @@ class WorkerGroup[ConsumerT]:
             check_worker(handle, limit := limits.get(consumer, CONCURRENCY_DEFAULT), grace_s)
             self._members[consumer] = enclosed(handle, around), limit
         self._grace_s = grace_s
-        self._awaits_threads = awaits_threads
         self._workers: dict[WorkerTask, ConsumerCore] = {}
         self._opening: set[asyncio.Task[Any]] = set()
         self._bursts: list[Bursts] = []
@@ -125,7 +122,7 @@ class WorkerGroup[ConsumerT]:
                 self.stop()
 
     async def _run_worker(self, core: ConsumerCore, handle: Handler, concurrency: int) -> None:
-        worker = WorkerTask(core, handle, concurrency, self._grace_s, awaits_threads=self._awaits_threads)
+        worker = WorkerTask(core, handle, concurrency, self._grace_s)
         self._workers[worker] = core
         core.bursts.peers = self._bursts
         self._bursts.append(core.bursts)

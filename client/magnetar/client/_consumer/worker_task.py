@@ -109,24 +109,13 @@ async def _await_inside(around: Around, handle: Callable[[Message], Any], messag
 class WorkerTask:
     """Carries out one call of `QueueConsumer.run`."""
 
-    def __init__(
-        self,
-        core: ConsumerCore,
-        handle: Handler,
-        concurrency: int,
-        grace_s: float,
-        *,
-        awaits_returned: bool = True,
-        awaits_threads: bool = True,
-    ) -> None:
+    def __init__(self, core: ConsumerCore, handle: Handler, concurrency: int, grace_s: float) -> None:
         """Validates the arguments of `run`. Raises InvalidArgument."""
         check_worker(handle, concurrency, grace_s)
         self._core = core
         self._handle = handle
         self._is_async = is_async(handle)
         self._grace_s = grace_s
-        self._awaits_returned = awaits_returned
-        self._awaits_threads = awaits_threads
         self._has_reported_returned = False
         self._workload: Workload[Message] = Workload(concurrency, lambda message: len(message.payload))
         self._threads = (
@@ -216,8 +205,7 @@ class WorkerTask:
                 if self._core.receive_queue.fetched:
                     self._core.receive_queue.requeue()  # An asyncio consumer's `receive` would pass them.
             await self._let_end(self._grace_s)
-            if self._awaits_threads:
-                await self._let_threads_end()
+            await self._let_threads_end()
         finally:
             self._core.on_overdue.remove(self._cancel_overdue)
             self._cancel()
@@ -379,7 +367,7 @@ class WorkerTask:
     # --- work that a handler has returned ---
 
     async def _follow_result(self, job: Job, result: object) -> None:
-        if not (self._awaits_returned and (isinstance(result, Future | asyncio.Future | Receipt) or work_in(result))):
+        if not (isinstance(result, Future | asyncio.Future | Receipt) or work_in(result)):
             check_started(result)
             return
         self._note_returned(job)
@@ -406,8 +394,8 @@ class WorkerTask:
         self._has_reported_returned = True
         log.warning(
             "a handler returned a task or future %g s ago, and its message waits for that work and counts towards "
-            "the concurrency: if the work should outlive the message, return None or pass await_returned=False to "
-            "run() (subscription=`%s` message=`%s`)", RETURNED_WORK_S, self._core.subscription, job.message.id,
+            "the concurrency: if the work should outlive the message, return None (subscription=`%s` message=`%s`)",
+            RETURNED_WORK_S, self._core.subscription, job.message.id,
         )  # fmt: skip
 
     async def _wait_for_all(self, job: Job, parts: list[object]) -> None:
@@ -507,7 +495,7 @@ class WorkerTask:
                 result.close()
         else:
             job.is_in_thread, job.burst = False, None
-            if self._awaits_returned and isinstance(result, Future):
+            if isinstance(result, Future):
                 job.work = result
                 self._note_returned(job)
                 result.add_done_callback(partial(self._notice_work_ended, job))
@@ -645,7 +633,7 @@ class WorkerTask:
         if threads := self._held_by_threads():
             log.warning(
                 "%d handler threads are still running after the grace period, so the worker keeps their messages and "
-                "waits: a second signal releases the messages, as run(await_threads=False) would (subscription=`%s`)",
+                "waits: a second signal releases the messages (subscription=`%s`)",
                 len(threads), self._core.subscription,
             )  # fmt: skip
         while threads and self._core.lifetime.over is None:

@@ -105,7 +105,6 @@ class SharedClient:
         around: Around | None = None,
         health_port: int | None = None,
         health_host: str = "127.0.0.1",
-        await_threads: bool = True,
     ) -> None:
         """Runs a worker for each consumer, until a stop signal arrives, a consumer is stopped or a worker fails.
 
@@ -124,13 +123,12 @@ class SharedClient:
                 same thread or task. A coroutine that a plain `def` returns runs inside a second one.
             health_port: If set, `/livez` and `/readyz` are served over HTTP on this port.
             health_host: The address on which the health port listens.
-            await_threads: Whether to wait for handler threads that outlast `grace`.
 
         Raises:
             InvalidArgument: An argument is invalid, or the health port cannot be opened.
             MagnetarError: A consumer has become unusable. The other workers have finished their messages.
         """
-        group = WorkerGroup(SharedQueueConsumer, handlers, concurrency, grace, around, awaits_threads=await_threads)
+        group = WorkerGroup(SharedQueueConsumer, handlers, concurrency, grace, around)
         if any(consumer._connection is not self._connection for consumer in handlers):
             raise InvalidArgument("a consumer belongs to another client: pass the same arguments to shared()")
         with self.connection() as client, ExitStack() as stack:

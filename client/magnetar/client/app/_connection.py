@@ -21,7 +21,7 @@ from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 from magnetar.client import sync
-from magnetar.client.app._pool_results import hold_results
+from magnetar.client.app._pool_results import flush_before_results
 from magnetar.client.app._task_queues import before_worker_exit
 from magnetar.client.app._uvicorn import after_shutdown
 from magnetar.client.errors import ClientClosed, MagnetarError
@@ -175,7 +175,7 @@ def install_exit_hooks() -> None:
     """
     after_shutdown(_flush_all)
     before_worker_exit(_flush_all)
-    hold_results(_has_unconfirmed, _flush_all)
+    flush_before_results(_has_unconfirmed, _flush_all)
 
 
 def _is_starting_as_child() -> bool:

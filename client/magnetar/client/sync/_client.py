@@ -282,10 +282,9 @@ class Client(OnlyBlocking):
         around: Around | None = None,
         health_port: int | None = None,
         health_host: str = "127.0.0.1",
-        await_threads: bool = True,
     ) -> None:
         """Runs a worker for each open queue consumer. See `magnetar.client.app.SharedClient.run`."""
-        group = WorkerGroup(QueueConsumer, handlers, concurrency, grace, around, awaits_threads=await_threads)
+        group = WorkerGroup(QueueConsumer, handlers, concurrency, grace, around)
         portal = self._portal()
         for consumer in handlers:
             if consumer._portal() is not portal:

@@ -287,17 +287,13 @@ class QueueConsumer(_Consumer[aio_consumer.QueueConsumer, ValueT_co]):
         concurrency: int = 8,
         grace: float = 30.0,
         stop_on: Sequence[signal.Signals] = STOP_SIGNALS,
-        await_returned: bool = True,
-        await_threads: bool = True,
     ) -> None:
         """Calls `handle(message)` in threads, until `stop` is called or the process receives a `stop_on` signal.
 
         See `magnetar.client.QueueConsumer.run`.
         """
         portal = self._portal()
-        worker = WorkerTask(
-            self._core, handle, concurrency, grace, awaits_returned=await_returned, awaits_threads=await_threads
-        )
+        worker = WorkerTask(self._core, handle, concurrency, grace)
         self._before_worker()
         with calling_on(stop_on, lambda: worker.on_signal(portal.post)):
             portal.run(worker.run())

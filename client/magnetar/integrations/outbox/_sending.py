@@ -35,16 +35,13 @@ class Outbox(Generic[SentT]):  # noqa: UP046
     Args:
         topic: The topic name.
         schema: See `magnetar.client.Client.producer`.
-        lock: Whether `send` first locks the rows of a SQLAlchemy session's changed or deleted objects. Without that,
-            the messages of two transactions that change the same row can be published in the wrong order.
 
     Attributes:
         topic: The full topic name, `tenant/namespace/topic`.
     """
 
-    def __init__(self, topic: str, *, schema: SchemaOf[SentT] | None = None, lock: bool = True) -> None:
+    def __init__(self, topic: str, *, schema: SchemaOf[SentT] | None = None) -> None:
         self.topic = full_topic(topic)
-        self._lock = lock
         self._values = None if schema is None else values_of(schema)
         if self._values is not None and self._values.schema.type == ANY:
             raise InvalidArgument("an outbox needs a specific schema: Schema.any() is for consumers")
@@ -80,7 +77,7 @@ class Outbox(Generic[SentT]):  # noqa: UP046
             Exception: The database library's own error.
         """
         row = self._row(payload, key, properties, event_time, deliver_at, deliver_after, idempotency_key)
-        _insert(connection, row, self._lock)
+        _insert(connection, row)
         return row.idempotency_key
 
     async def asend(
@@ -97,7 +94,7 @@ class Outbox(Generic[SentT]):  # noqa: UP046
     ) -> str:
         """Like `send`, for a connection of asyncpg, or an asynchronous one of psycopg or SQLAlchemy."""
         row = self._row(payload, key, properties, event_time, deliver_at, deliver_after, idempotency_key)
-        await _insert_async(connection, row, self._lock)
+        await _insert_async(connection, row)
         return row.idempotency_key
 
     def _row(
@@ -145,7 +142,7 @@ _QUESTION_MARKS = _statement(lambda _: "?")
 _NUMBERED = _statement(lambda number: f"${number}")
 
 
-def _insert(connection: Any, row: NewRow, lock: bool) -> None:
+def _insert(connection: Any, row: NewRow) -> None:
     libraries = libraries_of(connection)
     _check_not_pool(connection)
     if _is_async(connection):
@@ -153,7 +150,7 @@ def _insert(connection: Any, row: NewRow, lock: bool) -> None:
     if "sqlalchemy" in libraries:
         from magnetar.integrations.outbox._sqlalchemy import insert
 
-        insert(connection, row, lock)
+        insert(connection, row)
     elif is_django(connection) or libraries & {"sqlite3", "psycopg", "psycopg2"}:
         # A new cursor leaves the results of the application's cursor intact.
         cursor = (connection if hasattr(connection, "cursor") else connection.connection).cursor()
@@ -168,7 +165,7 @@ def _insert(connection: Any, row: NewRow, lock: bool) -> None:
         )
 
 
-async def _insert_async(connection: Any, row: NewRow, lock: bool) -> None:
+async def _insert_async(connection: Any, row: NewRow) -> None:
     libraries = libraries_of(connection)
     _check_not_pool(connection)
     if not _is_async(connection):
@@ -179,7 +176,7 @@ async def _insert_async(connection: Any, row: NewRow, lock: bool) -> None:
     if "sqlalchemy" in libraries:
         from magnetar.integrations.outbox._sqlalchemy import insert_async
 
-        await insert_async(connection, row, lock)
+        await insert_async(connection, row)
     elif "asyncpg" in libraries:
         await connection.execute(_NUMBERED, *row)
     else:

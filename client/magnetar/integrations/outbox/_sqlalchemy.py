@@ -51,14 +51,13 @@ def _reflect_column(inspector: sa.Inspector, table: sa.Table, column: dict[str, 
         column.update(identity={}, nullable=False)
 
 
-def insert(connection: Any, row: NewRow, lock: bool) -> None:
+def insert(connection: Any, row: NewRow) -> None:
     """Inserts a row through a blocking session or connection."""
     session = connection() if isinstance(connection, scoped_session) else connection
     if not isinstance(session, Session):
         connection.execute(_INSERT, row._asdict())
         return
-    if lock:
-        lock_changed_rows(session)
+    lock_changed_rows(session)
     if not sa.__version__.startswith(("1.", "2.0.")):  # `execute` would do this outside a flush.
         session._autoflush()
     with as_flush(session):
@@ -66,9 +65,9 @@ def insert(connection: Any, row: NewRow, lock: bool) -> None:
         session.execute(_INSERT, row._asdict(), bind_arguments={"bind": bind} if bind is not None else None)
 
 
-async def insert_async(connection: Any, row: NewRow, lock: bool) -> None:
+async def insert_async(connection: Any, row: NewRow) -> None:
     """Like `insert`, for an asynchronous session, scoped session or connection."""
-    await (connection if hasattr(connection, "run_sync") else connection()).run_sync(insert, row, lock)
+    await (connection if hasattr(connection, "run_sync") else connection()).run_sync(insert, row)
 
 
 def _bind_of(session: Session) -> Any:

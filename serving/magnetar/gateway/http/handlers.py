@@ -69,7 +69,7 @@ async def events(exchange: Exchange, values: Values) -> None:
     last_id = exchange.headers.get("last-event-id")
     start = _after_event(last_id) if last_id else start_of(values["start"])
     try:
-        work = _follow(exchange, _topic(values), start, values["position_event"])
+        work = _follow(exchange, _topic(values), start)
         await exchange.while_connected(exchange.gateway.streams, work)
     except MagnetarError as error:
         if not exchange.is_started:
@@ -91,25 +91,23 @@ def _after_event(id: str) -> Start:
         ) from None
 
 
-def _position_fields(headers: Mapping[str, str], is_requested: bool | None) -> str:
+def _position_fields(headers: Mapping[str, str]) -> str:
     """Returns the type and the data of the first event, which carries the starting position as its id.
 
     Some EventSource libraries ignore the id of an event without data, and some readers take every line that begins with
     `data:` for a message. A field name without a colon, which the standard defines as an empty value, suits both.
     """
-    if is_requested is not None:
-        return "event: position\ndata: {}\n" if is_requested else ""
     is_new_source = "text/event-stream" in headers.get("accept", "") and "last-event-id" not in headers
     return "event: position\ndata\n" if is_new_source else ""
 
 
-async def _follow(exchange: Exchange, topic: str, start: Start, position_event: bool | None) -> None:
+async def _follow(exchange: Exchange, topic: str, start: Start) -> None:
     gateway = exchange.gateway
     async with gateway.reader(exchange.token, topic, start, follow=True) as reader:
         await exchange.start(200, EVENT_STREAM)
         # With this id, a caller that reconnects before the first message misses nothing that was published meanwhile.
         greeting = f"retry: {RECONNECT_MS}\nid: {position_text(offsets_of(reader))}\n"
-        await exchange.write(f"{greeting}{_position_fields(exchange.headers, position_event)}\n".encode())
+        await exchange.write(f"{greeting}{_position_fields(exchange.headers)}\n".encode())
         while True:
             messages = await reader.receive_batch(EVENTS_AT_ONCE, gateway.limits.heartbeat_s)
             positions = positions_after([message.id for message in messages], offsets_of(reader))

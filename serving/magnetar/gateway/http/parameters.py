@@ -60,14 +60,7 @@ READ = (
     Parameter("start", "string", f"Where to start: {_STARTS}.", "earliest"),
     Parameter("max_messages", "integer", "The maximum number of messages to return.", 100, 1, RECEIVED_MAX),
 )
-EVENTS = (
-    Parameter("start", "string", f"Where to start unless there is a `Last-Event-ID`: {_STARTS}.", "latest"),
-    Parameter(
-        "position_event", "boolean",
-        "Whether the first event has the type `position` and the data `{}`, or only an id. By default, an "
-        "`EventSource` gets that type with empty data.",
-    ),
-)  # fmt: skip
+EVENTS = (Parameter("start", "string", f"Where to start unless there is a `Last-Event-ID`: {_STARTS}.", "latest"),)
 PULL = (
     Parameter("max_messages", "integer", "The maximum number of messages to return.", 1, 1, RECEIVED_MAX),
     Parameter("wait", "number", "Seconds to wait for the first message.", 5, 0, WAIT_S_MAX),
