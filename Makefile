@@ -36,7 +36,7 @@ screenshots: $(VENV)/.dev ## Take the README's screenshot of the console
 	PYTHONPATH=tests $(BIN)/python tests/screenshots.py
 
 test: $(VENV)/.test ## Run the unit tests; needs only Python
-	$(PYTEST) -n 3 --tier unit
+	$(PYTEST) -n 3 --tier unit --max-warnings 0
 
 test-integration: $(VENV)/.dev etcd ## Run the tests that are slow or start servers
 	$(PYTEST) --tier integration -m "not long"
@@ -146,7 +146,7 @@ $(VENV)/.server: pyproject.toml | $(VENV)/bin/python
 	@touch $@
 
 $(VENV)/.test: pyproject.toml | $(VENV)/bin/python
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check -e '.[server,schemas,snappy,test]'
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check -e '.[server,schemas,test]'
 	@touch $@ $(VENV)/.server
 
 $(VENV)/.dev: pyproject.toml | $(VENV)/bin/python
@@ -208,7 +208,7 @@ $(OTHER_VENV)/bin/python:
 		|| micromamba create --quiet --yes --prefix $(CURDIR)/$(OTHER_VENV) --channel conda-forge python=$(NEWEST_PYTHON) pip
 
 $(OTHER_VENV)/.ready: pyproject.toml | $(OTHER_VENV)/bin/python
-	$(OTHER_VENV)/bin/python -m pip install --quiet --disable-pip-version-check -e . pytest
+	$(OTHER_VENV)/bin/python -m pip install --quiet --disable-pip-version-check --only-binary :all: -e . pytest
 	@touch $@
 
 # Pinned to a version whose stubs work with protobuf 6 and 7, so that the client can be installed with either.

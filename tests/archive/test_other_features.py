@@ -1,6 +1,5 @@
 """Archives and restores work in a cluster that has used the other features."""
 
-import sys
 from dataclasses import dataclass
 
 import pytest
@@ -8,7 +7,7 @@ from aiokafka import AIOKafkaConsumer, AIOKafkaProducer, TopicPartition
 from archive.archived_cluster import ArchivedCluster, payloads
 
 from magnetar.archive import list_topics
-from magnetar.client import EARLIEST, ArchiveDamaged, MagnetarError
+from magnetar.client import EARLIEST
 from magnetar.metadata.cluster.backup_task import restore
 from testing.gateway_world import gateway_for
 
@@ -100,18 +99,6 @@ async def test_a_lease_of_a_lost_message_does_not_cover_the_message_at_its_offse
         assert await gateway.publish("new") == [lost["id"]]
         await gateway.on_queue("ack", lost)
         assert [message["payload"] for message in await gateway.pull(wait=30)] == ["new"]
-
-
-async def test_a_missing_codec_is_not_damage(cluster: ArchivedCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    await cluster.create(partitions=1)
-    async with AIOKafkaProducer(**kafka(cluster), compression_type="snappy") as producer:
-        await producer.send_and_wait("orders", b"tea " * 100)
-    await cluster.evict()
-    assert payloads(cluster.archived_rows()) == [b"tea " * 100]
-    monkeypatch.setitem(sys.modules, "cramjam", None)
-    with pytest.raises(MagnetarError, match="pip install cramjam") as raised:
-        cluster.archived_rows()
-    assert not isinstance(raised.value, ArchiveDamaged)
 
 
 async def test_the_empty_folder_of_a_deleted_topic_is_not_a_topic(archived: ArchivedCluster) -> None:

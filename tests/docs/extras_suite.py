@@ -31,7 +31,6 @@ PAGES = {
     "pipelines": ("pipelines/querying.md",),
     "schemas": ("clients/schemas.md", "pydantic"),
     "server": ("topics/console.md",),
-    "snappy": ("clients/kafka.md", "confluent-kafka"),
     "taskiq": ("clients/taskiq.md",),
 }
 """For each extra, its page and the other packages that the page tells the reader to install."""

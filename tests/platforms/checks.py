@@ -228,11 +228,12 @@ def test_a_signal_ends_a_command_that_waits_for_input(client, topic, tmp_path, n
             process.kill()
 
 
-@on_windows
-@pytest.mark.parametrize("command", ["standalone", "broker", "bench publish", "certs init folder"])
+@pytest.mark.skipif(sys.platform != "win32" and sys.version_info[:2] == (3, 14), reason="the server can run here")
+@pytest.mark.parametrize("command", ["standalone", "broker", "bench publish --local", "certs init folder"])
 def test_a_command_that_needs_the_server_says_where_it_runs(command):
     result = magnetar(*command.split())
-    assert (result.returncode, b"WSL or a container" in result.stderr) == (1, True), result.stderr
+    advice = b"WSL or a container" if sys.platform == "win32" else b"need Python 3.14, because"
+    assert (result.returncode, advice in result.stderr) == (1, True), result.stderr
 
 
 @on_windows

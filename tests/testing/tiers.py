@@ -2,7 +2,7 @@
 
 | Tier | Markers | Needs |
 |---|---|---|
-| `unit` | none | Python with the extras `server`, `schemas`, `snappy` and `test` |
+| `unit` | none | Python with the extras `server`, `schemas` and `test` |
 | `integration` | `process`, `slow` | the extra `dev` |
 | `system` | `system` | Debian packages, Helm, MinIO, the git history, or root |
 

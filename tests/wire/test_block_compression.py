@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
+import lz4.block
 import pytest
 import zstandard
 from hypothesis import given, settings
@@ -113,6 +114,23 @@ def test_flipped_bits_give_data_of_the_size_or_are_refused(codec: Codec, draw: s
         damaged[bit >> 3] ^= 1 << (bit & 7)
     with suppress(DecompressionFailed):
         assert len(decompress(codec, bytes(damaged), 400)) == 400
+
+
+@settings(derandomize=True, deadline=None)
+@given(st.binary(min_size=1, max_size=500), st.integers(1, 1000))
+def test_blocks_are_interchangeable_with_those_of_other_libraries(piece: bytes, times: int) -> None:
+    """Clients of earlier releases use these libraries, and need the size in a zstd frame."""
+    data = piece * times
+    assert lz4.block.decompress(compress(Codec.LZ4, data), uncompressed_size=len(data)) == data
+    assert decompress(Codec.LZ4, memoryview(lz4.block.compress(data, store_size=False)), len(data)) == data
+    assert zstandard.frame_content_size(compress(Codec.ZSTD, data)) == len(data)
+    assert zstandard.decompress(compress(Codec.ZSTD, data)) == data
+    assert decompress(Codec.ZSTD, memoryview(zstandard.compress(data)), len(data)) == data
+
+
+def test_an_lz4_block_that_begins_with_its_size_is_refused() -> None:
+    with pytest.raises(DecompressionFailed):
+        decompress(Codec.LZ4, lz4.block.compress(b"abc" * 100, store_size=True), 300)
 
 
 def test_threads_compress_at_the_same_time() -> None:

@@ -1,7 +1,6 @@
 """Messages cross between Kafka's records and batches of columns: same offsets, same content, both ways."""
 
 import random
-import sys
 import zlib
 
 import pytest
@@ -12,7 +11,7 @@ from hypothesis import strategies as st
 from magnetar.wire import selection
 from magnetar.wire.batch import BatchBody, Columns, MalformedBatch, encode_batch, parse_header, wrap_kafka_records
 from magnetar.wire.columns import property_bytes
-from magnetar.wire.kafka_compression import CodecMissing, RecordsCodec
+from magnetar.wire.kafka_compression import RecordsCodec
 from magnetar.wire.kafka_encoding import SLICE, records_of_body
 from magnetar.wire.kafka_messages import keys_of_records
 from magnetar.wire.kafka_records import parse_records_header, seal_records, with_append_time
@@ -135,13 +134,6 @@ def test_snappy_of_librdkafka_has_no_frame() -> None:
     compressed = bytes(snappy.compress_raw(plain[61:]))
     records = seal_records([compressed], count=2, first_offset=0, attributes=2, first_timestamp=5, max_timestamp=5)
     assert opened(records).payloads == [b"a" * 500, b"b"]
-
-
-def test_records_in_snappy_name_the_package_that_reads_them(monkeypatch: pytest.MonkeyPatch) -> None:
-    records = record_batch([b"a" * 500], codec=2)
-    monkeypatch.setitem(sys.modules, "cramjam", None)
-    with pytest.raises(CodecMissing, match=r"pip install cramjam"):
-        opened(records)
 
 
 @pytest.mark.parametrize("codec", RecordsCodec)

@@ -2,7 +2,9 @@
 
 import random
 
+import lz4.frame
 import pytest
+import zstandard
 
 from magnetar.wire import kafka_validation
 from magnetar.wire.columns import MalformedBatch
@@ -123,6 +125,31 @@ def test_a_compressed_stream_of_a_new_batch_must_end_with_the_batch(codec):
     for damaged in (data + b"\0", *(data[:size] for size in range(17, len(data)))):
         with pytest.raises(MalformedBatch):
             decompress_records(codec, memoryview(damaged), 10_000, strict=True)
+
+
+@pytest.mark.parametrize("option", ["store_size", "block_checksum", "content_checksum", "block_linked"])
+def test_an_lz4_frame_ends_after_its_optional_fields(option):
+    plain = random.Random(0).randbytes(70_000) + bytes(100_000)  # The first block is stored uncompressed.
+    data = lz4.frame.compress(plain, **{"store_size": False, "block_linked": False, option: True})
+    assert decompress_records(3, memoryview(data), len(plain), strict=True) == plain
+    for damaged in (data[:-1], data[:-4], data + b"\0", data + data):
+        assert decompress_records(3, memoryview(damaged), len(plain)) == plain
+        with pytest.raises(MalformedBatch, match="truncated or followed"):
+            decompress_records(3, memoryview(damaged), len(plain), strict=True)
+        with pytest.raises(MalformedBatch, match="too large"):
+            decompress_records(3, memoryview(damaged), len(plain) - 1)
+
+
+def test_the_limit_covers_all_zstd_frames_and_the_last_must_be_complete():
+    skippable = b"\x50\x2a\x4d\x18\1\0\0\0x"
+    last = zstandard.ZstdCompressor(write_checksum=True, write_content_size=False).compress(b"b" * 300_000)
+    data, plain = zstandard.compress(b"a" * 100) + skippable + last, b"a" * 100 + b"b" * 300_000
+    assert decompress_records(4, memoryview(data), len(plain), strict=True) == plain
+    assert decompress_records(4, memoryview(data[:-2]), len(plain)) == plain
+    with pytest.raises(MalformedBatch, match="truncated"):
+        decompress_records(4, memoryview(data[:-2]), len(plain), strict=True)
+    with pytest.raises(MalformedBatch, match="too large"):
+        decompress_records(4, memoryview(data), len(plain) - 1)
 
 
 def test_a_stored_batch_without_its_gzip_trailer_is_still_read():

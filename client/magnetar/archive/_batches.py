@@ -8,12 +8,11 @@ import pyarrow as pa
 
 from magnetar.archive._blocking import store_requests
 from magnetar.client._tooling import arrow
-from magnetar.client.errors import ArchiveDamaged, MagnetarError
+from magnetar.client.errors import ArchiveDamaged
 from magnetar.tier.objects import ArchivedEntry, DamagedObject
 from magnetar.tier.survey import Gap, ShardObjects, Span
 from magnetar.wire.batch import BatchBody, MalformedBatch
 from magnetar.wire.entry import MalformedEntry, split_entry
-from magnetar.wire.kafka_compression import CodecMissing
 
 if TYPE_CHECKING:
     from magnetar.archive._values import ValueColumn
@@ -79,8 +78,6 @@ def _converted(shard_id: int, entry: ArchivedEntry, values: ValueColumn | None) 
             )
             batch = arrow.record_batch(body, shard_id, offsets, entry.info.publish_time_us)
             yield batch if values is None else batch.append_column(values.field, values.of(shard_id, stored))
-    except CodecMissing as error:
-        raise MagnetarError(str(error)) from None
     except (MalformedEntry, MalformedBatch) as error:
         raise ArchiveDamaged(
             f"a stored batch cannot be decoded: {error} (shard=`{shard_id}` offset=`{entry.info.first_offset}`)"

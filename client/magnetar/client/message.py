@@ -36,7 +36,6 @@ from magnetar.wire.batch import (
 )
 from magnetar.wire.columns import decode_properties
 from magnetar.wire.idempotency import IDEMPOTENCY_KEY, with_idempotency_key
-from magnetar.wire.kafka_compression import CodecMissing
 from magnetar.wire.original_id import ORIGINAL_ID, original_id_in
 from magnetar.wire.replicated import is_replicated, original_ids
 from magnetar.wire.slots import slot_of
@@ -621,8 +620,8 @@ class MessageBatch(Generic[ValueT_co]):  # noqa: UP046
             return False
         try:
             _ = self.body
-        except MagnetarError as error:
-            return not isinstance(error.__cause__, CodecMissing)
+        except MagnetarError:
+            return True
         return False
 
     @cached_property
@@ -728,8 +727,6 @@ class MessageBatch(Generic[ValueT_co]):  # noqa: UP046
 
     def _undecodable(self, error: MalformedBatch) -> MagnetarError:
         place = f"topic=`{self.topic}` shard=`{self.shard}` first_offset=`{self.first_offset}`"
-        if isinstance(error, CodecMissing):
-            return MagnetarError(f"{error} {place}")
         return MagnetarError(f"a batch cannot be decoded: seek past it to continue (error=`{error}` {place})")
 
 

@@ -3,14 +3,13 @@
 The uncompressed size is known in advance, and data that decompresses to another size is rejected. Compressed data may
 come from any client, so the declared size is not trusted. Decompression never allocates more than the declared size. It
 also rejects a declared size that is larger than the compressed bytes could possibly expand to. Every codec stores empty
-data as empty data. Each call creates its own zstandard context, because threads must not share a context and creating
-one takes only 15 microseconds.
+data as empty data.
 """
 
+from compression import zstd
 from enum import IntEnum
 
-import lz4.block
-import zstandard
+from cramjam import DecompressionError, lz4
 
 ZSTD_LEVEL = 3
 
@@ -37,9 +36,8 @@ def compress(codec: int, data: bytes) -> bytes:
     if codec is Codec.NONE or not data:
         return data
     if codec is Codec.LZ4:
-        block: bytes = lz4.block.compress(data, store_size=False)
-        return block
-    return zstandard.ZstdCompressor(level=ZSTD_LEVEL, write_content_size=True).compress(data)
+        return bytes(lz4.compress_block(data, store_size=False))
+    return zstd.compress(data, ZSTD_LEVEL)
 
 
 def decompress(codec: int, data: bytes | memoryview, size: int) -> bytes:
@@ -64,25 +62,25 @@ def decompress(codec: int, data: bytes | memoryview, size: int) -> bytes:
 def _decompress_lz4(data: bytes | memoryview, size: int) -> bytes:
     _check_expansion(data, size, _LZ4_EXPANSION_MAX)
     try:
-        result: bytes = lz4.block.decompress(data, uncompressed_size=size)
-    except lz4.block.LZ4BlockError as error:
+        # The size goes in front of the block. With `output_len` instead, the library pads a short result with zeros.
+        return bytes(lz4.decompress_block(size.to_bytes(4, "little") + data))
+    except DecompressionError as error:
         raise DecompressionFailed(f"the lz4 data is damaged (size=`{size}` bytes=`{len(data)}`)") from error
-    return result
 
 
 def _decompress_zstd(data: bytes | memoryview, size: int) -> bytes:
     _check_expansion(data, size, _ZSTD_EXPANSION_MAX)
+    frame = zstd.ZstdDecompressor()
     try:
-        # The library allocates the size that the frame declares, so check it against `size`, which the caller has
-        # limited.
-        claimed = zstandard.frame_content_size(data)
+        claimed = zstd.get_frame_info(data).decompressed_size
         if claimed != size:
             raise DecompressionFailed(f"the zstd frame declares a different size (size=`{size}` frame=`{claimed}`)")
-        return zstandard.ZstdDecompressor().decompress(
-            data, max_output_size=size, read_across_frames=False, allow_extra_data=False
-        )
-    except zstandard.ZstdError as error:
+        result = frame.decompress(data, size + 1)
+    except zstd.ZstdError as error:
         raise DecompressionFailed(f"the zstd data is damaged (size=`{size}` bytes=`{len(data)}`)") from error
+    if not frame.eof or frame.unused_data:
+        raise DecompressionFailed(f"the zstd data is damaged (size=`{size}` bytes=`{len(data)}`)")
+    return result
 
 
 def _check_expansion(data: bytes | memoryview, size: int, expansion_max: int) -> None:

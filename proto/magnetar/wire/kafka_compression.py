@@ -6,21 +6,20 @@ Pure: this module does no I/O.
 import struct
 import zlib
 from collections.abc import Callable
+from compression import zstd
 from contextlib import suppress
 from enum import IntEnum
-from typing import cast
 
-import lz4.frame
-import zstandard
+from cramjam import Buffer, DecompressionError, OutputLimitExceededError, lz4, snappy
 
 from magnetar.wire.columns import MalformedBatch
 
 _GZIP_WINDOW = 31
-_LZ4_EXPANSION_MAX = 255
-_SMALLEST_EXPANSION = 64
-_ZSTD_CHUNK_BYTES = 1 << 20
-_END_MARK = b"end of the records"
-_END_FRAME = zstandard.compress(_END_MARK)
+_LZ4_MAGIC = b"\x04\x22\x4d\x18"
+_LZ4_HEADER_SIZE_MIN = 7
+_LZ4_OPTIONAL_FIELDS = ((0x08, 8), (0x01, 4), (0x10, 4), (0x04, 4))
+"""The flag and the size of a frame's content size, dictionary id, block checksums and content checksum."""
+_LZ4_BLOCK_SIZE_BITS = (1 << 31) - 1
 _XERIAL = b"\x82SNAPPY\x00"
 """Java clients split the data into blocks and put this prefix first. librdkafka sends one block with no prefix."""
 _XERIAL_HEADER_SIZE = 16
@@ -37,10 +36,6 @@ class RecordsCodec(IntEnum):
     ZSTD = 4
 
 
-class CodecMissing(MalformedBatch):
-    """The batch is intact, but this installation lacks the package needed to decompress it."""
-
-
 class RecordsTooLarge(MalformedBatch):
     """The records exceed the size limit when they are decompressed."""
 
@@ -55,14 +50,11 @@ def decompress_records(codec: int, data: memoryview, size_bytes_max: int, *, str
 
     Raises:
         RecordsTooLarge: The records exceed the limit.
-        CodecMissing: A required package is not installed.
         MalformedBatch: The data is damaged.
     """
     try:
         records, is_complete = _DECOMPRESS[codec](data, size_bytes_max)
-    except (zlib.error, RuntimeError, ValueError, zstandard.ZstdError) as error:
-        if isinstance(error, MalformedBatch):
-            raise
+    except (zlib.error, zstd.ZstdError, DecompressionError) as error:
         raise MalformedBatch(f"the compressed records are damaged (codec=`{codec}` bytes=`{len(data)}`)") from error
     if len(records) > size_bytes_max:
         raise RecordsTooLarge(f"the records are too large (codec=`{codec}` max=`{size_bytes_max}`)")
@@ -82,34 +74,51 @@ def _gzip(data: memoryview, size_bytes_max: int) -> tuple[bytes, bool]:
 
 
 def _lz4(data: memoryview, size_bytes_max: int) -> tuple[bytes, bool]:
-    # The library allocates `max_length` bytes, so limit it to what the data can expand to.
-    possible = _SMALLEST_EXPANSION + len(data) * _LZ4_EXPANSION_MAX
-    decompressor = lz4.frame.LZ4FrameDecompressor()
-    records = cast(bytes, decompressor.decompress(data, max_length=min(possible, size_bytes_max + 1)))
-    return records, decompressor.eof and not decompressor.unused_data
+    end = _lz4_frame_end(data)
+    try:
+        return bytes(lz4.decompress(data[:end], max_output_size=size_bytes_max)), end == len(data)
+    except OutputLimitExceededError:
+        raise RecordsTooLarge(f"the records are too large (codec=`lz4` max=`{size_bytes_max}`)") from None
+    except DecompressionError:
+        if end <= len(data):
+            raise
+    # The frame is truncated, and the first attempt has shown that its complete blocks are within the limit.
+    records = Buffer()  # type: ignore[abstract]
+    with suppress(DecompressionError):
+        lz4.decompress_into(data, records)
+    return bytes(records), False
+
+
+def _lz4_frame_end(data: memoryview) -> int:
+    """Returns where the first frame ends, which is beyond the data if that is truncated.
+
+    The library would continue with a second frame, which some of Kafka's clients do not read.
+    """
+    if len(data) < _LZ4_HEADER_SIZE_MIN or data[: len(_LZ4_MAGIC)] != _LZ4_MAGIC:
+        raise MalformedBatch(f"the compressed records are damaged (codec=`lz4` bytes=`{len(data)}`)")
+    flags = data[len(_LZ4_MAGIC)]
+    content_size, dictionary, block_checksum, checksum = (
+        size * bool(flags & bit) for bit, size in _LZ4_OPTIONAL_FIELDS
+    )
+    position = _LZ4_HEADER_SIZE_MIN + content_size + dictionary
+    while size := int.from_bytes(data[position : position + 4], "little"):
+        position += 4 + (size & _LZ4_BLOCK_SIZE_BITS) + block_checksum
+    return position + 4 + checksum
 
 
 def _zstd(data: memoryview, size_bytes_max: int) -> tuple[bytes, bool]:
-    # The library does not report a truncated frame. To detect one, append a known frame, which decodes only if the data
-    # before it is complete.
-    with suppress(zstandard.ZstdError):
-        marked = _zstd_frames(b"".join((data, _END_FRAME)), size_bytes_max + len(_END_MARK))
-        if len(marked) > size_bytes_max + len(_END_MARK):
-            return marked, False
-        if marked.endswith(_END_MARK):
-            return marked[: -len(_END_MARK)], True
-        del marked
-    return _zstd_frames(data, size_bytes_max), False
-
-
-def _zstd_frames(data: bytes | memoryview, size_bytes_max: int) -> bytes:
-    reader = zstandard.ZstdDecompressor().stream_reader(data, read_across_frames=True)
     found: list[bytes] = []
-    left = size_bytes_max + 1
-    while left > 0 and (chunk := reader.read(min(left, _ZSTD_CHUNK_BYTES))):
-        found.append(chunk)
-        left -= len(chunk)
-    return b"".join(found)
+    left, is_complete = size_bytes_max, True
+    while data and left >= 0:
+        # Each decompressor gets only its own frame, because it would copy all that follows.
+        try:
+            size = zstd.get_frame_size(data)
+        except zstd.ZstdError:
+            size = len(data)
+        frame = zstd.ZstdDecompressor()
+        found.append(frame.decompress(data[:size], left + 1))
+        data, left, is_complete = data[size:], left - len(found[-1]), frame.eof and not frame.unused_data
+    return b"".join(found), is_complete
 
 
 def _snappy(data: memoryview, size_bytes_max: int) -> tuple[bytes, bool]:
@@ -129,20 +138,10 @@ def _snappy(data: memoryview, size_bytes_max: int) -> tuple[bytes, bool]:
 
 
 def _snappy_block(data: memoryview, size_bytes_max: int) -> bytes:
-    try:
-        from cramjam import DecompressionError, snappy
-    except ImportError:
-        raise CodecMissing(
-            "the records are compressed with snappy, which needs an extra package: run `pip install cramjam`"
-        ) from None
-    # The library allocates the size that the block declares, so check that size first.
-    try:
-        size = snappy.decompress_raw_len(data)
-        if size <= size_bytes_max:
-            return bytes(snappy.decompress_raw(data))
-    except DecompressionError as error:
-        raise MalformedBatch(f"the compressed records are damaged (codec=`snappy` bytes=`{len(data)}`)") from error
-    raise RecordsTooLarge(f"the records are too large (codec=`snappy` bytes=`{size}` max=`{size_bytes_max}`)")
+    size = snappy.decompress_raw_len(data)
+    if size > size_bytes_max:  # The library would allocate the size that the block declares.
+        raise RecordsTooLarge(f"the records are too large (codec=`snappy` bytes=`{size}` max=`{size_bytes_max}`)")
+    return bytes(snappy.decompress_raw(data))
 
 
 _DECOMPRESS: dict[int, Callable[[memoryview, int], tuple[bytes, bool]]] = {

@@ -7,21 +7,12 @@ Pure: this module does no I/O.
 
 import zlib
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Protocol
+from compression.zstd import ZstdDecompressor, ZstdError
+from typing import Protocol
 
 from magnetar.cli.input.errors import MalformedInput
 
-if TYPE_CHECKING:
-    from zstandard import ZstdDecompressionObj
-
 BLOCK_BYTES = 1 << 20
-ZSTD_SLICE_BYTES = 1 << 10
-"""The input size per zstd call.
-
-It must be small, because 4 bytes of input can expand to 128 KiB, and each call returns all its output at once. With
-this size, one call returns at most 32 MiB.
-"""
-ZSTD_WINDOW_BYTES_MAX = 128 << 20
 GZIP = b"\x1f\x8b"
 ZSTD = b"\x28\xb5\x2f\xfd"
 ZSTD_SKIPPABLE = tuple(bytes([first]) + b"\x2a\x4d\x18" for first in range(0x50, 0x60))
@@ -115,25 +106,19 @@ class _Gzip:
 
 
 class _Zstd:
-    """Decompresses one or more zstd frames."""
+    """Decompresses one or more zstd frames. The library refuses a frame that needs more than 128 MiB of memory."""
 
     def __init__(self) -> None:
-        from zstandard import ZstdDecompressor, ZstdError
-
-        self._decompressor = ZstdDecompressor(max_window_size=ZSTD_WINDOW_BYTES_MAX)
-        self._error = ZstdError
-        self._frame: ZstdDecompressionObj = self._decompressor.decompressobj()
+        self._frame = ZstdDecompressor()
 
     def feed(self, data: bytes) -> Iterator[bytes]:
         try:
-            for start in range(0, len(data), ZSTD_SLICE_BYTES):
-                part = data[start : start + ZSTD_SLICE_BYTES]
-                while part:
-                    if self._frame.eof:
-                        self._frame = self._decompressor.decompressobj()
-                    yield self._frame.decompress(part)
-                    part = self._frame.unused_data
-        except self._error as error:
+            while data or not (self._frame.eof or self._frame.needs_input):
+                if self._frame.eof:
+                    self._frame = ZstdDecompressor()
+                yield self._frame.decompress(data, BLOCK_BYTES)
+                data = self._frame.unused_data
+        except ZstdError as error:
             raise MalformedInput(f"the zstd data is damaged: {error}") from None
 
     def end(self) -> None:

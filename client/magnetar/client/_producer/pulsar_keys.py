@@ -10,6 +10,8 @@ import base64
 import struct
 from collections.abc import Callable, Mapping
 
+from murmurhash2 import murmurhash3
+
 from magnetar.client._transport.lookup import Layout
 from magnetar.client.errors import InvalidArgument
 from magnetar.wire.slots import slot_of
@@ -29,20 +31,8 @@ def _java(text: str) -> int:
 
 def _murmur3(text: str) -> int:
     """The 32-bit MurmurHash3 with the seed 0."""
-    data, hashed = text.encode(), 0
-    for at in range(0, len(data), 4):
-        word = int.from_bytes(data[at : at + 4], "little")
-        hashed ^= _rotated(word * 0xCC9E2D51 & _BITS_32, 15) * 0x1B873593 & _BITS_32
-        if at + 4 <= len(data):
-            hashed = (5 * _rotated(hashed, 13) + 0xE6546B64) & _BITS_32
-    hashed ^= len(data)
-    hashed = (hashed ^ hashed >> 16) * 0x85EBCA6B & _BITS_32
-    hashed = (hashed ^ hashed >> 13) * 0xC2B2AE35 & _BITS_32
-    return hashed ^ hashed >> 16
-
-
-def _rotated(word: int, bits: int) -> int:
-    return (word << bits | word >> 32 - bits) & _BITS_32
+    hashed: int = murmurhash3(text.encode(), 0)
+    return hashed
 
 
 def _boost(text: str) -> int:

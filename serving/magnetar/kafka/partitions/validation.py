@@ -10,15 +10,13 @@ import time
 from collections.abc import Callable, Iterator
 from functools import partial
 
-import structlog
-
 from magnetar.kafka.network.fair_semaphore import FairSemaphore
 from magnetar.kafka.partitions.configs import LONG_MAX, BatchRules
 from magnetar.kafka.partitions.producer import ProducedBatch
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.rpc.message_sizes import ORDINARY_BODY_BYTES
 from magnetar.wire.batch import COUNT_MAX, MalformedBatch
-from magnetar.wire.kafka_compression import CodecMissing, RecordsTooLarge, decompress_records
+from magnetar.wire.kafka_compression import RecordsTooLarge, decompress_records
 from magnetar.wire.kafka_records import RECORDS_HEADER_SIZE, MalformedRecords, with_max_timestamp
 from magnetar.wire.kafka_validation import RecordsRejected, TimestampsRejected, check_records, scan_records
 
@@ -39,8 +37,6 @@ _TOO_LARGE = f"the batch is too large when it is decompressed: send smaller batc
 _Check = Callable[[bytes, int], Iterator[None]] | None
 """Checks a number of uncompressed records against the rules of their topic, if it has any."""
 
-log = structlog.get_logger("magnetar.kafka")
-
 
 class BatchValidator:
     """Validates the batches of all connections of a broker."""
@@ -49,7 +45,6 @@ class BatchValidator:
         self._small = FairSemaphore(SMALL_AT_ONCE)
         self._large = FairSemaphore(LARGE_AT_ONCE)
         self._unyielded_bytes = 0
-        self._has_warned = False
 
     async def validate(self, batch: ProducedBatch, host: str, rules: BatchRules, *, needs_keys: bool = False) -> None:
         """Sets `batch.problem` if the records are invalid, and otherwise corrects the header's maximum timestamp.
@@ -74,10 +69,6 @@ class BatchValidator:
                 raise MalformedRecords("a record has a timestamp that does not fit in 64 bits")
             if max_timestamp != header.max_timestamp and not header.has_append_time:
                 batch.records = with_max_timestamp(batch.records, max_timestamp)
-        except CodecMissing as missing:
-            if not self._has_warned:
-                self._has_warned = True
-                log.warning("storing Kafka batches without validating them", reason=str(missing))
         except RecordsTooLarge:
             batch.problem = ErrorCode.MESSAGE_TOO_LARGE, _TOO_LARGE
         except MalformedBatch as error:

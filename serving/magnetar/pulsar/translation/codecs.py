@@ -2,9 +2,9 @@
 
 import zlib
 from collections.abc import Callable
+from compression.zstd import ZstdDecompressor, ZstdError
 
 import cramjam
-import zstandard
 
 from magnetar.pulsar.protocol.errors import Refusal
 from magnetar.wire import compression
@@ -22,9 +22,9 @@ def _zlib(data: memoryview, size: int) -> bytes:
 
 
 def _zstd(data: memoryview, size: int) -> bytes:
-    if zstandard.frame_content_size(data) not in (size, -1):  # The library would allocate the frame's own size.
-        return b""
-    return zstandard.ZstdDecompressor().decompress(data, max_output_size=size, allow_extra_data=False)
+    frame = ZstdDecompressor()
+    plain = frame.decompress(data, size + 1)
+    return plain if frame.eof and not frame.unused_data else b""
 
 
 def _snappy(data: memoryview, size: int) -> bytes:
@@ -50,7 +50,7 @@ def decompress(codec: int, data: memoryview, size: int) -> tuple[bytes, Codec]:
         return b"", stored
     try:
         plain = function(data, size)
-    except DecompressionFailed, zlib.error, zstandard.ZstdError, cramjam.DecompressionError:
+    except DecompressionFailed, zlib.error, ZstdError, cramjam.DecompressionError:
         plain = b""
     if not plain or len(plain) != size:
         raise Refusal(f"the payload does not decompress to its declared size (size=`{size}` bytes=`{len(data)}`)")
