@@ -8,7 +8,6 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import TypeVar
 
 from magnetar.client._transport.broker_error import BrokerError, unavailable
-from magnetar.client._transport.identities import Identities
 from magnetar.client._transport.routed_rpc import RoutedRpc
 from magnetar.client._transport.rpc import BrokerRpc, GrpcRpc, RpcStream
 from magnetar.client.errors import InvalidArgument
@@ -45,7 +44,7 @@ class Brokers:
     def __init__(self, rpc: BrokerRpc, servers: Sequence[str], timeout_s: float) -> None:
         self._rpc = rpc
         if isinstance(rpc, GrpcRpc):
-            rpc.identities = Identities(servers)
+            rpc.configure(servers)
         self._servers = tuple(servers)
         self._learned: dict[str, None] = {}
         self._preferred = self._servers[0]

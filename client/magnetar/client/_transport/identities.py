@@ -1,8 +1,8 @@
 """Decides which broker must answer at an address.
 
-The application's *configured* addresses define the cluster. Any cluster may answer there, so that a client continues
-when its server is recreated, restored or replaced by another region. All other addresses were learned from a cluster,
-and only the broker that this cluster means may answer there.
+The application's *configured* addresses define the cluster. A new cluster may take them over, so that a client
+continues when its server is recreated or replaced by another region (see `one_cluster.py`). All other addresses were
+learned from a cluster, and only the broker that this cluster means may answer there.
 """
 
 from collections.abc import Iterable

@@ -1,11 +1,13 @@
 """Sends each call along the route to its broker (see `routes.py`). The layers above use only advertised addresses."""
 
 import asyncio
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Sequence
+from contextlib import suppress
 from typing import Any, TypeVar
 
 from magnetar.client._transport.broker_error import BrokerError, ClientEnded, unavailable, wrong_server
 from magnetar.client._transport.credentials import Credentials
+from magnetar.client._transport.one_cluster import OneCluster
 from magnetar.client._transport.routes import DIRECT, PROBE_S, Path, Route
 from magnetar.client._transport.rpc import (
     BROKER_SERVICE,
@@ -16,10 +18,11 @@ from magnetar.client._transport.rpc import (
     GrpcStream,
     RpcStream,
 )
-from magnetar.rpc.addressing import OWNER_METHODS, PROBE_METHOD, RELAYED_METHODS
+from magnetar.rpc.addressing import OWNER_METHODS, PROBE_METHOD, RELAYED_METHODS, CallMetadata, target_metadata
+from magnetar.v1.common_pb2 import BrokerIdentity, CallTarget
 
-CONNECT_AHEAD_MAX = 3
-"""How many configured addresses the client connects to while it looks up its first topic."""
+_RESOLVE = BROKER_SERVICE + "Resolve"
+_ANY_CLUSTER = CallTarget(is_configured=True)
 
 T = TypeVar("T")
 
@@ -30,15 +33,32 @@ class RoutedRpc(GrpcRpc):
     def __init__(self, credentials: Credentials = Credentials()) -> None:
         super().__init__(credentials)
         self._routes: dict[str, Route] = {}
-        self._has_looked_up = False
+        self.configure(())
+
+    def configure(self, servers: Sequence[str]) -> None:
+        super().configure(servers)
+        self._cluster = OneCluster(self.identities.configured, self._identify, self._leave_cluster, self._tasks)
 
     async def call(self, address: str, method: str, request: bytes, timeout_s: float) -> bytes:
-        if not self._has_looked_up and method == BROKER_SERVICE + "Resolve":
-            self._has_looked_up = True
-            # One of these brokers may own the shard, and connecting only afterwards would take two more round trips.
-            for other in self.identities.bootstrap_addresses()[:CONNECT_AHEAD_MAX]:
-                if other != address:
-                    self._begin_connecting(other)
+        if self.is_closed:
+            raise ClientEnded
+        now = asyncio.get_running_loop().time
+        deadline = now() + timeout_s
+        # The survey also opens the connections to the other brokers, one of which may own the first shard.
+        self._cluster.begin()
+        if method != _RESOLVE:  # A lookup does not wait for the survey, which would cost every client a round trip.
+            await self._cluster.check(now() + timeout_s / 2)
+        try:
+            response = await self._routed_call(address, method, request, max(deadline - now(), timeout_s / 2))
+        except BrokerError as refused:
+            if method == _RESOLVE and (refused.is_response or refused.wrong_server):
+                await self._cluster.check(deadline)
+            raise
+        if method == _RESOLVE:
+            await self._cluster.check(deadline)
+        return response
+
+    async def _routed_call(self, address: str, method: str, request: bytes, timeout_s: float) -> bytes:
         if (route := self._route(address, method)) is None:
             return await super().call(self._any_broker(address), method, request, timeout_s)
         path, deadline = route.path, asyncio.get_running_loop().time() + timeout_s
@@ -94,6 +114,35 @@ class RoutedRpc(GrpcRpc):
         finally:
             await other.close()
         return True
+
+    async def _identify(self, address: str) -> None:
+        """Makes the broker at a configured address name its cluster. Only a lookup does that for every client."""
+        with suppress(BrokerError):
+            await self._ask(address, PROBE_METHOD, b"", PROBE_S, _ANY_CLUSTER)
+            if not self.identities.names_itself(address):
+                await self._ask(address, _RESOLVE, b"", PROBE_S, _ANY_CLUSTER)
+
+    def _answered(self, address: str, identity: BrokerIdentity) -> None:
+        super()._answered(address, identity)
+        self._cluster.answered(address, identity.cluster_id)
+
+    def _naming(self, address: str, method: str, target: CallTarget | None) -> CallMetadata:
+        if target is _ANY_CLUSTER or not self._cluster.required:
+            return super()._naming(address, method, target)
+        named = CallTarget()
+        named.CopyFrom(target or self.identities.target(address, method))
+        named.cluster_ids[:] = [self._cluster.required]
+        return target_metadata(named)
+
+    def _failed(self, address: str, target: CallTarget | None, refused: BrokerError) -> None:
+        super()._failed(address, target, refused)
+        if refused.wrong_server and address in self.identities.configured and not self.is_closed:
+            self._cluster.survey()
+
+    def _leave_cluster(self) -> None:
+        """Ends the streams to the former cluster's other brokers, which may still be running."""
+        for address in self._channels.keys() - self.identities.configured:
+            self.disconnect(address)
 
     def _route(self, address: str, method: str) -> Route | None:
         """Returns the route for a call, or None if any broker can serve the call."""

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, ExitStack, suppress
 from dataclasses import replace
 from functools import partial
@@ -122,6 +122,10 @@ class GrpcRpc:
         self._tasks = TaskSet()
         self.identities = Identities()
 
+    def configure(self, servers: Sequence[str]) -> None:
+        """Sets the addresses that the application has named."""
+        self.identities = Identities(servers)
+
     @property
     def tls(self) -> ChannelTls | None:
         return self._credentials.tls
@@ -199,14 +203,17 @@ class GrpcRpc:
             response = await _outcome(call, address)
         except BrokerError as refused:
             if refused.identity is not None:
-                self.identities.answered(address, refused.identity)
+                self._answered(address, refused.identity)
             raise
         else:
             identity = identity_of(await _outcome(call.trailing_metadata(), address))
-            self.identities.answered(address, identity or BrokerIdentity())
+            self._answered(address, identity or BrokerIdentity())
             return response
         finally:
             del call
+
+    def _answered(self, address: str, identity: BrokerIdentity) -> None:
+        self.identities.answered(address, identity)
 
     def stream(self, address: str, method: str) -> RpcStream:
         return self._stream(address, method, None)
@@ -275,10 +282,6 @@ class GrpcRpc:
             for task in self._tasks:
                 task.cancel()
             await asyncio.gather(*self._tasks, return_exceptions=True)
-
-    def _begin_connecting(self, address: str) -> None:
-        if isinstance(channel := self._channel(address), grpc.aio.Channel):
-            channel.get_state(try_to_connect=True)
 
     def _channel(self, address: str) -> Channel:
         if self.is_closed:
