@@ -130,6 +130,9 @@ bench-more-bookies: $(VENV)/.dev ## Measure what more bookies cost and gain; RUN
 bench-placement: $(VENV)/.dev ## Simulate the placement of segments on 100 bookies for a month, with 3, 10 and 100 brokers; takes 15 minutes
 	$(BIN)/python tests/performance/placement_month.py
 
+bench-placement-filling: $(VENV)/.dev ## Simulate how evenly 4 to 30 disks fill with 1 to 2,000 active shards and up to 20 brokers; takes three minutes
+	$(BIN)/python tests/performance/placement_filling.py 3
+
 bench-topics: $(VENV)/.dev etcd ## Measure memory, idle CPU time, listings and failover with 10,000 and 100,000 topics; TOPICS='n m' sets other numbers
 	$(BIN)/python tests/performance/many_topics.py $(if $(TOPICS),--topics $(TOPICS)) --data-dir $(or $(DATA_DIR),.)
 

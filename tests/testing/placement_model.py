@@ -30,6 +30,7 @@ class Bookie:
     bytes_per_s: float = 200e6
     sync_s: float = 0.002
     round_trip_s: float = 0.001
+    host: str = ""
     disk: str = ""
     """Bookies with the same disk share its bandwidth."""
     cordoned: bool = False
@@ -48,6 +49,7 @@ class Bookie:
             disk_total_bytes=self.size_bytes,
             disk_stored_bytes=int(self.stored_bytes),
             cordoned=self.cordoned,
+            node=self.host,
         )
 
     def store(self, size_bytes, hour):
@@ -80,13 +82,15 @@ class Broker:
 
 
 class Model:
-    def __init__(self, bookies, offered, *, seed=0, step_s=1.0, retention_s=7 * DAY, is_random=False):
+    def __init__(
+        self, bookies, offered, *, seed=0, step_s=1.0, retention_s=7 * DAY, is_random=False, segment_bytes=SEGMENT_BYTES
+    ):
         """`offered` has the bytes per second of each shard of each broker. `is_random` places as release 0.5.0 does."""
         self.rng, self.step_s, self.retention_s, self.is_random = random.Random(seed), step_s, retention_s, is_random
         self.bookies = {bookie.name: bookie for bookie in bookies}
-        ids = count(1)
+        self.segment_bytes, ids = segment_bytes, count(1)
         self.brokers = [
-            Broker(CurrentEnsembles(self.rng, SEGMENT_BYTES), [Shard(next(ids), rate) for rate in rates])
+            Broker(CurrentEnsembles(self.rng, segment_bytes), [Shard(next(ids), rate) for rate in rates])
             for rates in offered
         ]
         self.now, self.factor, self.segments, self.written_bytes = 0.0, 1.0, 0.0, 0.0
@@ -112,8 +116,7 @@ class Model:
         return self
 
     def step(self):
-        self._registered = [bookie.registration() for bookie in self.bookies.values()]
-        loads = {name: self._loads(bookie) for name, bookie in self.bookies.items()}
+        self._registered, loads = self._reports()
         for broker in self.brokers:
             before = [shard.members for shard in broker.shards]
             if not self.is_random:
@@ -128,6 +131,11 @@ class Model:
         for bookie in self.bookies.values():
             for hour in [hour for hour in bookie.by_hour if (hour + 1) * HOUR + self.retention_s <= self.now]:
                 bookie.stored_bytes -= bookie.by_hour.pop(hour)
+
+    def _reports(self):
+        """Returns the registrations and the loads as the brokers see them."""
+        loads = {name: self._loads(bookie) for name, bookie in self.bookies.items()}
+        return [bookie.registration() for bookie in self.bookies.values()], loads
 
     def _loads(self, bookie):
         """Returns the bookie's report without a test commit and with one."""
@@ -188,6 +196,9 @@ class Model:
             for name in shard.members:
                 bookies[name].rate += shard.rate * _part(shard)
             self._grow(shard)
+        for broker in self.brokers:
+            for shard in broker.shards:
+                broker.core.wrote(shard.members, shard.rate * _part(shard) * self.step_s)
         for bookie in bookies.values():
             if bookie.rate:
                 bookie.store(bookie.rate * self.step_s, int(self.now // HOUR))
@@ -198,7 +209,7 @@ class Model:
         shard.written_bytes += shard.rate * self.step_s
         shard.open_s += self.step_s
         retained = shard.written_bytes * min(1.0, self.retention_s / (self.now + self.step_s))
-        full = max(shard.open_bytes / segment_bytes_for(int(retained), SEGMENT_BYTES), shard.open_s / HOUR)
+        full = max(shard.open_bytes / segment_bytes_for(int(retained), self.segment_bytes), shard.open_s / HOUR)
         if full >= 1:
             self.segments += full - 1
             shard.is_full = True

@@ -2,6 +2,8 @@
 
 import asyncio
 import random
+from collections import Counter
+from dataclasses import replace
 
 import pytest
 from prometheus_client import CollectorRegistry
@@ -10,9 +12,10 @@ from magnetar.ledger.ensembles.conditions import HOLD_S, SLOW_AFTER_S
 from magnetar.ledger.ensembles.current import MOVES_MAX
 from magnetar.ledger.ensembles.current_task import IDLE_ROUNDS, CurrentEnsemblesTask
 from magnetar.ledger.ensembles.metrics import EnsembleMetrics
+from magnetar.ledger.placement.ensemble import choose_ensemble
 from magnetar.ledger.transport.bookie_rpc import DiskLoad, EntryOutcome, LacResult
 from magnetar.metadata.model.records import Fragment, LedgerPurpose, LedgerRecord, LedgerState
-from testing.placement_model import SEGMENT_BYTES, Bookie
+from testing.placement_model import SEGMENT_BYTES, THREE_COPIES, Bookie
 
 CALM = DiskLoad(0.1, 10_000, 0.002, 0.002)
 LATE = CALM._replace(sync_s=0.5)
@@ -123,3 +126,21 @@ async def test_the_time_in_which_a_bookie_is_silent_does_not_count_as_late():
         await broker.rounds(count)
     del broker.loads["a"]
     assert await broker.rounds(SLOW_AFTER_S) == set()
+
+
+async def test_a_burst_between_two_rounds_is_spread_over_the_disks():
+    """No bookie reports its disk meanwhile, so the broker has only its own count of the bytes."""
+    broker, stored = Broker("abcd"), Counter()
+    broker.bookies = {name: Bookie(name, size_bytes=100 * SEGMENT_BYTES) for name in broker.bookies}
+    await broker.rounds(IDLE_ROUNDS + 1)
+    placement = broker.placement
+    for ledger_id in range(1, 101):
+        writer, preference = IdleWriter(1), placement.preference(1)
+        members = choose_ensemble(THREE_COPIES.quorum, broker.registered(), ledger_id, random, preference=preference)
+        writer.record, writer.length = replace(writer.record, fragments=(Fragment(0, members),)), SEGMENT_BYTES
+        placement.placed(writer.record)
+        placement.opened(writer)
+        placement.written[1, False] += SEGMENT_BYTES
+        stored.update(members)
+
+    assert max(stored.values()) < 80

@@ -6,7 +6,7 @@ feature gets enough traffic to saturate such disks, so the ledgers of the other 
 
 The drill has no other faults, and adds these rules to those of the workload:
 
-1. Brokers move ledgers for each `MoveReason`.
+1. Brokers move ledgers for each `MoveReason` except filling disks, which `tests/ledger/ensembles` covers.
 2. Soon after a cordon, the feature's topic has no open segment on that bookie.
 3. Nothing moves if the only other bookie is one that the brokers cannot reach.
 4. The feature's topic has each confirmed message once, and in the order of its key.

@@ -8,6 +8,7 @@ Adds to the same bookie share frames and fsyncs, so a broker writes to as few bo
   only its own load, because brokers that evened out each other's load would all move at once. If that moves nothing,
   it takes its busiest shard away from the bookies that it shares with them, with a chance of WAY_CHANCE.
 - Slow and cordoned bookies are avoided, and open ledgers leave them.
+- Some of the active segments on a disk that runs ahead of the others end, and continue elsewhere (see `leads.py`).
 - A shard's cursor ledger follows its messages.
 
 To *move* a ledger is to end it, so that its shard continues in a new one. Moves are limited, and only a cordon moves an
@@ -20,10 +21,12 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
+from functools import partial
 from itertools import chain, zip_longest
 from typing import NamedTuple
 
 from magnetar.ledger.ensembles.conditions import Conditions
+from magnetar.ledger.ensembles.leads import Leads, Outlook, Rank
 from magnetar.ledger.ensembles.rotation import Fills, Rotation
 from magnetar.ledger.ensembles.width import Width
 from magnetar.ledger.errors import NotEnoughBookies
@@ -33,6 +36,8 @@ from magnetar.metadata.model.records import VACANT, BookieRegistration
 
 MOVES_MAX = 128
 """The most ledgers that one review moves. Each move costs two or three writes to the metadata store."""
+DECISIONS_MAX = 2 * MOVES_MAX
+"""The most segments on disks that are ahead for which one review seeks other bookies."""
 GAIN_SHARE_MIN = 0.05
 """A shard moves only to bookies that together have this much of an average bookie's load less than its own."""
 OWN_SHARE_MIN = 0.1
@@ -52,6 +57,7 @@ class MoveReason(StrEnum):
     SLOW = "slow"
     CORDONED = "cordoned"
     FOLLOWING = "following"
+    FILLING = "filling"
 
 
 class OpenLedger(NamedTuple):
@@ -90,10 +96,19 @@ class CurrentEnsembles:
         self._rng = rng
         self._rotation = Rotation(rng, segment_bytes)
         self._width = Width()
+        self._leads = Leads(rng)
+        self._outlook = Outlook((), {}, {})
+        self._successors: dict[int, tuple[str, ...]] = {}
+        """The bookies for the next segment of each shard that is leaving a disk that is ahead."""
         self._registered: dict[str, BookieRegistration] = {}
         self._added_bytes: dict[str, float] = {}
+        """About how much each bookie has stored since it last reported its disk."""
+        self._recent_bytes = defaultdict[str, float](float)
+        """What the broker has written to each bookie since the last review."""
         self._reviewed_at: float | None = None
-        self._fills = Fills({}, {}, {})
+        self._fills: Fills | None = None
+        """None if it has to be computed again."""
+        self._rates: dict[str, float] = {}
         self._positions: dict[str, int] = {}
         self._wide: frozenset[str] = frozenset()
         self._usable: set[str] = set()
@@ -118,6 +133,7 @@ class CurrentEnsembles:
             if name in before
             and name in self._registered
             and before[name].disk_stored_bytes == self._registered[name].disk_stored_bytes
+            and before[name].disk_free_bytes == self._registered[name].disk_free_bytes
         }
         if before.keys() != self._registered.keys():
             self.conditions.keep_only(self._registered)
@@ -134,25 +150,46 @@ class CurrentEnsembles:
         wide, load, positions = self._wide, self._load, self._positions
         kept = self._assigned[shard_id].members if shard_id in self._assigned else ()
 
+        successor, pressed = self._successors.get(shard_id, ()), self._outlook.pressed
+
         def rank(name: str) -> tuple[float, ...]:
             position = positions.get(name, len(positions))
-            if name in kept and (is_cursor or name in wide):
-                return 0, 0, position
-            return (1, load[name], position) if name in wide else (2, 0, position)
+            if name in successor or (is_cursor and name in kept):
+                return False, -1, 0, position
+            if name in wide:
+                return (name in pressed, 0, 0, position) if name in kept else (name in pressed, 1, load[name], position)
+            return name in pressed, 2, 0, position
 
         return Preference(avoided, rank)
 
     def placed(self, shard_id: int, members: tuple[str, ...], expected_bytes: float) -> None:
         """Takes note of the bookies of a shard's next segment, and of how much each will probably get."""
-        self._chosen.update(members)
+        if self._successors.pop(shard_id, None) is None:
+            self._chosen.update(members)
         if self._reviewed_at is not None:
             former = self._unassign(shard_id)
             self._assign(shard_id, members, former.member_bytes_per_s if former else self._usual_bytes_per_s)
             self._rotation.placed(shard_id, members, expected_bytes)
             self._rotate(self._reviewed_at)
 
+    def wrote(self, members: Iterable[str], size_bytes: float) -> None:
+        """Takes note of the bytes that a ledger has added to each of its bookies, which report them only later."""
+        for name in members:
+            self._added_bytes[name] = self._added_bytes.get(name, 0.0) + size_bytes
+            self._recent_bytes[name] += size_bytes
+        self._fills = None
+
+    def _current_fills(self) -> Fills:
+        if self._fills is None:
+            usable = {name: bookie for name, bookie in self._registered.items() if name in self._usable}
+            self._fills = Fills(usable, self._added_bytes, self._rates)
+        return self._fills
+
     def _rotate(self, now: float) -> None:
-        if self.conditions.are_known and self._rotation.review(self._wide or self._chosen, self.own, self._fills, now):
+        # A burst that has just begun is not yet part of `own`. Reviews are about a second apart.
+        own = self.own | {name: size for name, size in self._recent_bytes.items() if size > self.own.get(name, 0.0)}
+        current = self._wide or self._chosen
+        if self.conditions.are_known and self._rotation.review(current, own, self._current_fills(), now):
             self._chosen = set()
             self._arrange()
 
@@ -202,18 +239,16 @@ class CurrentEnsembles:
 
     def review(self, ledgers: Collection[OpenLedger], now: float) -> list[Move]:
         """Returns the ledgers to move. Call this about once per second, with at least the recently written ledgers."""
-        rates = {name: float(load.bytes_per_s) for name, load in self.conditions.loads().items()}
+        self._rates = {name: float(load.bytes_per_s) for name, load in self.conditions.loads().items()}
         elapsed_s, self._reviewed_at = 0.0 if self._reviewed_at is None else now - self._reviewed_at, now
-        # A bookie that has just reported its disk has counted these bytes.
-        self._added_bytes = {
-            n: self._added_bytes.get(n, -rate * elapsed_s) + rate * elapsed_s for n, rate in rates.items()
-        }
         self.conditions.update(now)
         self._arrange()
         self._measure(ledgers)
         self._rotation.written({shard: one.member_bytes_per_s * elapsed_s for shard, one in self._assigned.items()})
-        usable = {name: bookie for name, bookie in self._registered.items() if name in self._usable}
-        fills = self._fills = Fills(usable, self._added_bytes, rates)
+        self._follow_disks(elapsed_s)
+        fills = self._current_fills()
+        ending = {one.shard_id for one in ledgers if one.is_ending and not one.is_cursor}
+        self._successors = {shard: members for shard, members in self._successors.items() if shard in ending}
         movable = sorted((one for one in ledgers if not one.is_ending), key=lambda one: -one.bytes_per_s)
         moves = self._leave_avoided(movable)
         if moves or not self.conditions.are_known:
@@ -223,7 +258,20 @@ class CurrentEnsembles:
             self._width.shards_moved(now)
             return moves
         self._rotate(now)
+        if moves := self._leave_filling(segments, fills, now):
+            self._leads.shards_moved(now)
+            return moves
         return self._gather_cursors([one for one in movable if one.is_cursor and one.bytes_per_s])
+
+    def _follow_disks(self, elapsed_s: float) -> None:
+        """Adds what other brokers have probably written. A bookie that has just reported its disk has counted that."""
+        others_part = max(0.0, 1 - sum(self.own.values()) / max(1.0, sum(self._rates.values())))
+        added, self._fills = self._added_bytes, None
+        self._recent_bytes.clear()
+        for name, rate in self._rates.items():
+            added[name] = added[name] + others_part * rate * elapsed_s if name in added else 0.0
+        self._outlook = Outlook(self._registered.values(), added, self._rates)
+        self._leads.follow(self._outlook, elapsed_s)
 
     def _measure(self, ledgers: Iterable[OpenLedger]) -> None:
         before, self._assigned, self._load = self._assigned, {}, defaultdict(float)
@@ -260,6 +308,37 @@ class CurrentEnsembles:
                 reasons[key] = None if not is_better else MoveReason.CORDONED if gains[0] else MoveReason.SLOW
             if (reason := reasons[key]) is not None and len(moves) < MOVES_MAX:
                 moves.append(Move(ledger, reason))
+        return moves
+
+    def _leave_filling(self, segments: Sequence[OpenLedger], fills: Fills, now: float) -> list[Move]:
+        """Continues the pass over the disks that are ahead, and returns the moves that take writes off them."""
+        current = self._leads.due_pass(self._outlook, {one.shard_id: one.members for one in segments}, now)
+        if current is None:
+            return []
+        by_shard, moves, rates = {one.shard_id: one for one in segments}, list[Move](), dict(fills.rates)
+        # A shard that saturated its new bookie would move straight back.
+        rate_max = QUIET_SHARE * self._width.limit_bytes_per_s
+
+        def has_capacity(ledger: OpenLedger, name: str) -> bool:
+            return (
+                name in rates
+                and name not in self.conditions.saturated
+                and rates[name] + _member_rate(ledger) < rate_max
+            )
+
+        def draw(ledger: OpenLedger, rank: Rank) -> tuple[str, ...]:
+            return self._draw(ledger, Preference(self.conditions.avoided, rank))
+
+        for _ in range(min(len(current.shards), DECISIONS_MAX)):
+            if len(moves) == MOVES_MAX:
+                break
+            if (ledger := by_shard.get(current.shards.pop())) is None:
+                continue
+            if members := current.successor(ledger.members, partial(draw, ledger), partial(has_capacity, ledger)):
+                self._successors[ledger.shard_id] = members
+                moves.append(Move(ledger, MoveReason.FILLING))
+                for name in rates.keys() & set(members).difference(ledger.members):
+                    rates[name] += _member_rate(ledger)
         return moves
 
     def _follow_traffic(self, segments: Sequence[OpenLedger], fills: Fills, now: float) -> list[Move]:

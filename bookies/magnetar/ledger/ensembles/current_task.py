@@ -62,6 +62,8 @@ class CurrentEnsemblesTask:
         self._writers: dict[Key, Writer] = {}
         self._rates: dict[Key, float] = {}
         self._last_lengths: dict[Key, int] = {}
+        self._noted = Counter[Key]()
+        """The part of `written` that the core knows about."""
         self._probing: set[str] = set()
         self._opened: dict[Key, None] = {}
         """The ledgers that were opened since the last round. They may have been planned before a cordon."""
@@ -69,15 +71,24 @@ class CurrentEnsemblesTask:
         """The state of the bookies in which no idle ledger was left that could leave a cordoned bookie."""
 
     def opened(self, writer: Writer) -> None:
-        self._writers[key := key_of(writer.record)] = writer
+        self._note_writes(key := key_of(writer.record))
+        self._writers[key] = writer
         self._opened[key] = None
 
     def ended(self, writer: Writer) -> None:
         if self._writers.get(key := key_of(writer.record)) is writer:
+            self._note_writes(key)
             del self._writers[key]
             self._opened.pop(key, None)
             if key in self._rates:
                 self._last_lengths[key] = writer.length
+
+    def _note_writes(self, key: Key) -> None:
+        """Passes on what the open ledger has written. In a burst, many segments end between two rounds."""
+        if (size_bytes := self.written[key] - self._noted[key]) and (writer := self._writers.get(key)) is not None:
+            self._noted[key] += size_bytes
+            members = writer.record.fragments[-1].bookies
+            self.core.wrote(members, size_bytes * writer.record.write_quorum / len(members))
 
     def placed(self, record: LedgerRecord) -> None:
         """Takes note of a planned ledger. It will probably become as large as the shard's previous one."""
@@ -109,11 +120,13 @@ class CurrentEnsemblesTask:
     def _measure(self, elapsed_s: float) -> None:
         rates = {key: rate * (1 - NEW_WEIGHT) for key, rate in self._rates.items() if rate >= RATE_MIN}
         for key, size_bytes in self.written.items():
+            self._note_writes(key)
             rate = size_bytes / elapsed_s
             rates[key] = rates[key] + NEW_WEIGHT * rate if key in rates else rate
         self._rates = rates
         self._last_lengths = {key: length for key, length in self._last_lengths.items() if key in rates}
         self.written.clear()
+        self._noted.clear()
 
     def _round(self, number: int, now: float) -> None:
         core, registered = self.core, self._bookies.registered()

@@ -1,7 +1,8 @@
 """Keeps a broker's order of preference for the bookies, and changes it so that their disks fill evenly.
 
 A broker writes to the first bookies of its order that the racks allow. Once one of them is ahead of its even share, the
-order changes, and the segments that begin afterwards go to emptier bookies. No segment ends for this.
+order changes, and the segments that begin afterwards go to emptier bookies. No segment ends for this, unless that is
+too slow (see `leads.py`).
 
 1. The broker writes to both the former and the new bookies until the old segments have ended. That time is the *tail*.
    The next change waits for it, and for twice as long again. A lead that is a noticeable part of a disk shortens that.

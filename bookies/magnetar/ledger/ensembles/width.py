@@ -43,6 +43,11 @@ class Width:
         self._retry_s = RETRY_S
         self._limit_bytes_per_s = 0.0
 
+    @property
+    def limit_bytes_per_s(self) -> float:
+        """The rate at which a bookie was last saturated, or infinity if a single ensemble is enough."""
+        return self._limit_bytes_per_s if self.bookies else inf
+
     def is_settled(self, now: float) -> bool:
         return now >= self._settled_at
 
