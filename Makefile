@@ -49,8 +49,8 @@ test-all: $(VENV)/.dev etcd helm minio postgresql ## Run all three tiers of test
 	$(PYTEST) $(SELECT)
 	$(PYTEST) -n 2 -p testing.traced -m "not slow and not process" tests/client
 
-test-full: ## Run what CI runs, the long tests and the released programs, but no other suite; takes hours
-	$(MAKE) --keep-going -j 1 check docs dist demo test-all test-other-python test-lowest sim suite-released bench-check cluster-test
+test-full: ## Run what CI runs and the long tests, but no suite; takes hours
+	$(MAKE) --keep-going -j 1 check docs dist demo test-all test-other-python test-lowest sim bench-check cluster-test
 
 release-check: ## Run test-full and every suite, or continue that; DRY_RUN=1, WITHIN=minutes, RESULTS=folder, ONLY=checks, SINCE=commit
 	@PYTHONPATH=tests $(PYTHON) -m release.run $(addprefix --only=,$(ONLY)) $(addprefix --since=,$(SINCE)) \

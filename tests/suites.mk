@@ -12,12 +12,6 @@ mirror-test: suite-mirror
 # The Java programs of these suites are short, and would spend much of their CPU time in the optimizing compiler.
 suite-kafka-clients suite-kafka-differential suite-spark-flink suite-lake-engines: export JAVA_TOOL_OPTIONS := -XX:TieredStopAtLevel=1
 
-suite-released: $(VENV)/.dev ## Run the manual's examples and the tests of public interfaces from released commits against this tree; RELEASE=commit, ONLY=test
-	PYTHONPATH=tests $(BIN)/python -m compat.released.run $(addprefix --release=,$(RELEASE)) $(addprefix --only=,$(ONLY))
-
-suite-released-quick: $(VENV)/.dev ## Run the part of the released tests that CI runs; RELEASE=commit
-	PYTHONPATH=tests $(BIN)/python -m compat.released.run --quick $(addprefix --release=,$(RELEASE))
-
 suite-kafka-clients: $(VENV)/.dev ## Download Kafka's clients and tools and test them against a broker; REAL_KAFKA=1 tests against Kafka itself
 	$(BIN)/python -m pytest --durations 10 $(or $(ONLY),tests/kafka/clients)
 

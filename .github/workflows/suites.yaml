@@ -1,4 +1,4 @@
-# Runs each suite of tests/suites.mk once a week. The two suites of released programs run in ci.yaml.
+# Runs each suite of tests/suites.mk once a week.
 name: Suites
 
 on:

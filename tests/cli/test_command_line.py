@@ -18,7 +18,6 @@ from magnetar.cli.input import source
 from magnetar.client import Client, Schema, producer
 from magnetar.client.sync import connect
 from magnetar.runtime.delays import PERIOD_S
-from testing.released_version import released_environment
 from testing.wait_notes import without_wait_notes
 
 START_TIMEOUT_S = 40.0
@@ -689,18 +688,3 @@ def test_help_shows_no_value_after_a_flag(magnetar):
     shown = magnetar.call("topics", "delete", "--help").out
     assert "--yes" in shown
     assert "bool" not in shown
-
-
-@pytest.mark.system
-def test_a_cluster_of_the_first_release_can_be_checked_before_its_upgrade(magnetar, tmp_path):
-    (tmp_path / "released").mkdir()
-    environment = {**magnetar.environment, **released_environment(tmp_path / "released")}
-    options = ["--data-dir", tmp_path / "data", "--port", "0", "--http-port", "0", "--output", "json"]
-    command = [sys.executable, "-m", "magnetar.cli.main", "standalone", *options]
-    with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE) as server:
-        try:
-            address = json.loads(server.stdout.readline())["server"]
-            assert magnetar.call("cluster", "level", "--server", address).code == 1
-            assert magnetar.call("cluster", "check-rollout", "--server", address).code == 0
-        finally:
-            server.terminate()

@@ -235,19 +235,19 @@ def test_an_installation_for_production_serves_clients_outside_and_a_team(termin
 
 
 @pytest.mark.timeout(TEST_S)
-def test_a_release_of_0_4_0_is_upgraded_in_place_with_its_values(terminal: Terminal, tmp_path: Path) -> None:
-    released = terminal.nodes.images["registry.example/magnetar:0.4.0"] = tmp_path / "released"
-    unpack_released(released, "deploy", *SOURCES, release="77dbe906")
+def test_the_last_release_is_upgraded_in_place_with_its_values(terminal: Terminal, tmp_path: Path) -> None:
+    released = terminal.nodes.images["registry.example/magnetar:0.6.0"] = tmp_path / "released"
+    unpack_released(released, "deploy", *SOURCES)
     terminal.run(f"python -m compileall -q {released}")
     values = "--set outside.domain=mq.example.com,brokers.kafka=true,brokers.replicas=2,bookies.replicas=3"
     terminal.run(PRODUCTION.replace("deploy/", f"{released}/deploy/").replace("--wait", values) + ALL_READY)
     version = "kubectl exec magnetar-broker-0 -- magnetar --version"
     policies = "kubectl get networkpolicies --output 'jsonpath={.items[*].spec}'"
-    assert "0.4.0" in terminal.run(version)
+    assert "0.6.0" in terminal.run(version)
     before = terminal.run(policies)
     terminal.run(f"{IN_THE_CONSOLE} magnetar produce orders --message hello\n{ALL_COPIED}")
     terminal.run(f"{UPGRADE} --wait\nhelm test magnetar")
-    assert "0.4.0" not in terminal.run(version)
+    assert "0.6.0" not in terminal.run(version)
     assert terminal.run(f"{IN_THE_CONSOLE} magnetar read orders") == "hello\n"
     check_lost_etcd_volume(terminal)  # Its pods are still those of the old chart.
     assert terminal.run(policies) == before

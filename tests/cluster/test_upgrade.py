@@ -1,9 +1,10 @@
-"""Rolling upgrades under load: from the first release and back, and from the latest release up to the newest level.
+"""Rolling upgrades from the last release under load, and back while the feature level allows it.
 
 Clients of both versions publish and consume at the same time, so that each pair of versions meets.
 """
 
 import asyncio
+import subprocess
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import dataclass
@@ -11,14 +12,18 @@ from pathlib import Path
 
 import pytest
 from cluster import stock
-from cluster.harness import METADATA, Cluster, MetadataKind, until
+from cluster.harness import MAGNETAR, METADATA, Cluster, MetadataKind, until
 from cluster.kafka_load import KafkaLoad
 from cluster.load import Judge, Load
 
-from magnetar.client import MagnetarError
-from magnetar.client.sync import Client, connect
+from magnetar.client.sync import Client
+from magnetar.metadata.backends.sqlite import SqliteStore
+from magnetar.metadata.model.codec import encode_counter
+from magnetar.metadata.model.keyspace import Keyspace
+from magnetar.metadata.model.levels import NEWEST_LEVEL
+from magnetar.metadata.store import Put
 from testing.full_size import sized
-from testing.released_version import RELEASES, released_environment
+from testing.released_version import released_environment
 
 pytestmark = pytest.mark.together
 
@@ -31,7 +36,7 @@ BETWEEN = 300
 LEVEL_NOTICED_S = 6.0
 
 STOCK_BYTES = sized(20_000_000, 2_000_000_000)
-"""The size of the messages that the latest release stores before its upgrade."""
+"""The size of the messages that the last release stores before its upgrade."""
 
 Version = tuple[str, ...]
 """What runs a program with the sources of a version."""
@@ -53,22 +58,25 @@ class CrossingLoad(Load):
         return [*self.readers, *super().consuming(kind, count)]
 
 
-def version_of(release: str, folder: Path) -> Version:
-    return ("env", *(f"{key}={value}" for key, value in released_environment(folder, release).items()))
-
-
 @pytest.fixture(scope="module")
 def released(tmp_path_factory: pytest.TempPathFactory) -> Version:
-    return version_of(RELEASES[0], tmp_path_factory.mktemp("released"))
+    variables = released_environment(tmp_path_factory.mktemp("released"))
+    return ("env", *(f"{key}={value}" for key, value in variables.items()))
 
 
-@pytest.fixture(scope="module")
-def cluster(released: Version, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """All of it is of the first release. It has a spare bookie."""
-    # No setting that the first release does not know.
-    cluster = Cluster(tmp_path_factory.mktemp("cluster"), bookies=4, settings={"broker": {}})
+async def store_level(file: Path, level: int) -> None:
+    file.parent.mkdir(parents=True)
+    async with await SqliteStore.open(file) as store:
+        await store.txn([], [Put(Keyspace("magnetar").level(), encode_counter(level))])
+
+
+@pytest.fixture
+def cluster(released: Version, level: int, tmp_path: Path) -> Iterator[Cluster]:
+    """A cluster of the last release at this feature level, with a spare bookie."""
+    cluster = Cluster(tmp_path / "cluster", bookies=4, settings={"broker": {}})
     for process in cluster.processes.values():
         process.inside = released
+    asyncio.run(store_level(cluster.data_dir(METADATA) / "metadata.sqlite", level))
     with cluster:
         yield cluster
 
@@ -113,29 +121,37 @@ def ledgers_of(client: Client, bookie: str) -> int:
     return next(one.ledgers for one in client.admin.bookies.list() if one.id == bookie)
 
 
-def check_that_nothing_is_split(cluster: Cluster, topic: str) -> None:
-    """The first broker was upgraded, the other one was not. It does not matter which of them owns the shard."""
-    with connect(cluster.address(cluster.brokers[0])) as client:
-        for shard in client.admin.topics.describe(topic).shards:
-            with pytest.raises(MagnetarError, match=r"runs an older version.*: upgrade it"):
-                client.admin.topics.split(topic, shard.shard)
-
-
 @pytest.mark.timeout(600)
-def test_each_process_is_replaced_and_put_back_under_load(
-    cluster: Cluster, client: Client, released: Version, loads: list[CrossingLoad], judge: Judge
+@pytest.mark.parametrize("level", [12])
+def test_each_process_is_replaced_and_the_level_is_raised_under_load(
+    cluster: Cluster, client: Client, loads: list[CrossingLoad], judge: Judge
 ) -> None:
-    upwards = [METADATA, *cluster.bookies, *cluster.brokers]
-    for name in upwards[:-1]:
+    subprocess.run([MAGNETAR, "cluster", "check-rollout", "--server", cluster.servers], check=True)
+    for name in cluster.processes:
+        assert client.admin.cluster.level().possible == 12
         replace(cluster, client, name, TODAY, loads)
-    check_that_nothing_is_split(cluster, loads[1].topic)
-    replace(cluster, client, upwards[-1], TODAY, loads)
-    level = client.admin.cluster.level()
-    assert level.level < level.possible, "nothing new is used before an operator says so"
-    for name in reversed(upwards):
+    assert client.admin.cluster.level().level == 12, "nothing new is used before an operator says so"
+    assert client.admin.cluster.raise_level().level == NEWEST_LEVEL
+    loads[0].run(LEVEL_NOTICED_S)
+    for name in (cluster.bookies[0], cluster.brokers[0]):
+        replace(cluster, client, name, TODAY, loads)
+    for load in loads:
+        judge(load)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("level", [11, 12])
+def test_each_process_is_replaced_and_put_back_under_load(
+    cluster: Cluster, client: Client, released: Version, level: int, loads: list[CrossingLoad], judge: Judge
+) -> None:
+    replace(cluster, client, METADATA, TODAY, loads)
+    assert client.admin.cluster.level().level == level
+    for name in (*cluster.bookies, *cluster.brokers):
+        replace(cluster, client, name, TODAY, loads)
+        assert client.admin.cluster.level().level == 12, "the first new bookie raises an older cluster"
+    for name in reversed(cluster.processes):
         replace(cluster, client, name, released, loads)
-    with pytest.raises(MagnetarError, match=r"the broker is too old for this client .* upgrade it"):
-        client.admin.cluster.level()
     for load in loads:
         judge(load)
 
@@ -144,17 +160,16 @@ def test_each_process_is_replaced_and_put_back_under_load(
 @pytest.mark.full_size
 @pytest.mark.timeout(sized(600, 1800))
 @pytest.mark.parametrize("metadata", ["etcd", "server"])
-def test_the_latest_release_is_upgraded_and_its_level_is_raised_under_load(
-    metadata: MetadataKind, tmp_path_factory: pytest.TempPathFactory, judge: Judge
+def test_the_last_release_is_upgraded_and_its_level_is_raised_under_load(
+    metadata: MetadataKind, released: Version, tmp_path_factory: pytest.TempPathFactory, judge: Judge
 ) -> None:
     folder = tmp_path_factory.mktemp
-    latest = version_of(RELEASES[-1], folder("latest"))
     cluster = Cluster(folder("cluster"), metadata=metadata, bookies=4, kafka=True, settings={"broker": {}})
     for process in cluster.processes.values():
-        process.inside = latest
+        process.inside = released
     loads = [
-        CrossingLoad(cluster, folder("load"), "from-old-to-new", shards=4, per_s=PER_S, producers=latest),
-        CrossingLoad(cluster, folder("load"), "from-new-to-old", shards=4, per_s=PER_S, readers=latest),
+        CrossingLoad(cluster, folder("load"), "from-old-to-new", shards=4, per_s=PER_S, producers=released),
+        CrossingLoad(cluster, folder("load"), "from-new-to-old", shards=4, per_s=PER_S, readers=released),
         KafkaLoad(cluster, folder("load"), "kafka", shards=4, per_s=PER_S),
     ]
     with cluster, cluster.connect() as client, ExitStack() as running:
@@ -174,7 +189,6 @@ def test_the_latest_release_is_upgraded_and_its_level_is_raised_under_load(
             cluster.kill(cluster.owner(client, loads[0].topic))
             for load in loads:
                 load.run_until_answered(10 * BETWEEN)
-        # This moves entries from the old layout of a store to the new one.
         assert client.admin.bookies.drain("bookie0").ledgers > 0
         until("bookie0 is empty", lambda: ledgers_of(client, "bookie0") == 0, sized(120, 600))
         for load in loads:

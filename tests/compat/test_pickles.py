@@ -28,7 +28,7 @@ def test_the_last_release_loads_current_pickles(tmp_path):
     current = pickles.written()
     ran = subprocess.run(
         [sys.executable, "-P", pickles.__file__, "read"],
-        input=json.dumps(current), env=os.environ | released_environment(tmp_path, "df0637d0"),
+        input=json.dumps(current), env=os.environ | released_environment(tmp_path),
         stdout=subprocess.PIPE, text=True, check=True,
     )  # fmt: skip
     assert json.loads(ran.stdout) == descriptions(current)

@@ -1,13 +1,15 @@
-"""Everything that a released commit offered to programs is still there. `public_api.py` recorded it."""
+"""All that the last release offered to programs is still there, except for `breaks.py`. `public_api.py` recorded it."""
 
 import json
 import subprocess
 import sys
+from fnmatch import fnmatchcase
 from pathlib import Path
 
 import pytest
+from compat.breaks import REMOVED
 
-from testing.released_version import COMPAT_DATA
+from testing.released_version import COMPAT_DATA, RELEASED
 
 
 @pytest.fixture(scope="module")
@@ -28,12 +30,29 @@ def accepts_the_same_calls(old, new):
     return all(has_default or kind.startswith("VAR_") for _, kind, has_default in by_name.values())
 
 
-def test_names_arguments_options_settings_and_metrics_are_still_there(current):
-    old = json.loads((COMPAT_DATA / "api-df0637d0.json").read_text())
-    assert set(old["names"]) - set(current["names"]) == set()
-    changed = {
-        name: (parameters, current["parameters"].get(name))
-        for name, parameters in old["parameters"].items()
-        if not accepts_the_same_calls(parameters, current["parameters"].get(name, []))
-    }
+def is_removed(name):
+    return any(fnmatchcase(name, pattern) for pattern in REMOVED)
+
+
+def every_name(api):
+    return {*api["names"], *(f"{name}({one[0]})" for name, listed in api["parameters"].items() for one in listed)}
+
+
+@pytest.fixture(scope="module")
+def old():
+    return json.loads((COMPAT_DATA / f"api-{RELEASED}.json").read_text())
+
+
+def test_names_arguments_options_settings_and_metrics_are_still_there(old, current):
+    assert [name for name in set(old["names"]) - set(current["names"]) if not is_removed(name)] == []
+    changed = {}
+    for name, parameters in old["parameters"].items():
+        kept, now = [one for one in parameters if not is_removed(f"{name}({one[0]})")], current["parameters"].get(name)
+        if not is_removed(name) and not accepts_the_same_calls(kept, now or []):
+            changed[name] = kept, now
     assert changed == {}
+
+
+def test_every_listed_break_is_one(old, current):
+    gone = every_name(old) - every_name(current)
+    assert [pattern for pattern in REMOVED if not any(fnmatchcase(name, pattern) for name in gone)] == []

@@ -297,7 +297,6 @@ def refusal(*values: str) -> str:
 def test_values_that_cannot_work_are_refused() -> None:
     assert "build the image with `docker build" in refusal()
     assert "bookies.replicas" in refusal("image.repository=r/m", "bookies.replicas=2").replace("/", ".")
-    assert "update image.tag" in refusal("image.repository=r/m,image.tag=0.4.0,security.issuer=ca,outside.host=a.b")
     assert "endpoints" in refusal("image.repository=r/m", "metadata.kind=external")
     assert "replica" in refusal("image.repository=r/m", "bookies.replica=4")
     assert "needs security.issuer" in refusal("image.repository=r/m", "outside.domain=mq.example.com")
@@ -477,8 +476,8 @@ def test_a_bookie_knows_its_node():
 
 
 @pytest.mark.parametrize("variant", ["production", "outside", "secured gateways", "pipelines"])
-def test_a_release_of_0_4_upgrades_with_its_values_and_keeps_every_immutable_field(variant, tmp_path):
-    unpack_released(tmp_path, "deploy", release="77dbe906")
+def test_the_last_release_upgrades_with_its_values_and_keeps_every_immutable_field(variant, tmp_path):
+    unpack_released(tmp_path, "deploy")
     old, new = tmp_path / "deploy/helm/magnetar", shutil.copytree(CHART, tmp_path / "new")
     shutil.copy(old / "values.yaml", new)  # With --reuse-values, the new defaults do not apply.
     before, after = (manifests(*VARIANTS[variant], chart=chart) for chart in (old, new))
@@ -492,17 +491,17 @@ def test_a_release_of_0_4_upgrades_with_its_values_and_keeps_every_immutable_fie
 
 
 @pytest.mark.parametrize("variant", ["production", "outside", "secured gateways", "pipelines"])
-def test_a_pinned_image_of_0_4_is_started_as_its_own_chart_starts_it(variant, tmp_path):
+def test_a_pinned_image_of_the_last_release_is_started_as_its_own_chart_starts_it(variant, tmp_path):
     def starts(chart):
         return {
             name: [
                 *map(container.get, ("image", "command", "args", "env", "ports")),
                 container.get("readinessProbe", {}).get("httpGet"),
             ]
-            for name, one in manifests(*VARIANTS[variant], "--set", "image.tag=0.4.0", chart=chart).items()
+            for name, one in manifests(*VARIANTS[variant], "--set", "image.tag=0.6.0", chart=chart).items()
             if one["kind"] in ("StatefulSet", "Deployment")
             for container in one["spec"]["template"]["spec"]["containers"]
         }
 
-    unpack_released(tmp_path, "deploy", release="77dbe906")
+    unpack_released(tmp_path, "deploy")
     assert starts(CHART) == starts(tmp_path / "deploy/helm/magnetar") != {}

@@ -46,7 +46,10 @@ def text_of(pages: tuple[str, ...]) -> str:
 
 def blocks_of(page: Path) -> list[Block]:
     """All fenced blocks of a page, in order."""
-    text = page.read_text()
+    return blocks_in(page.read_text())
+
+
+def blocks_in(text: str) -> list[Block]:
     return [
         Block(
             language=match[2],

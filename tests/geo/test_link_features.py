@@ -1,9 +1,5 @@
 """The link together with retention, quotas, archives, transactions, compaction, exclusive topics and Kafka clients."""
 
-import asyncio
-import os
-import subprocess
-import sys
 from dataclasses import replace
 from pathlib import Path
 
@@ -36,7 +32,6 @@ from testing.geo_world import NAMESPACE, TOPIC, Regions, Site, two_regions
 from testing.kafka_reader import KafkaReader
 from testing.open_transaction import OpenTransaction, publish_aborted
 from testing.record_batches import KafkaRecord, read_records, record_batch
-from testing.released_version import RELEASES, released_environment
 from testing.tier_world import DAY_US, URL, Bucket
 
 
@@ -345,30 +340,3 @@ async def test_kafka_records_stay_in_their_partition_whatever_their_keys(tmp_pat
         await drained(regions.east)
         fetched = [read_records(b"".join(one["records"])) for one in await west.fetch(0, 0, 0, 0)]
         assert fetched == [list(enumerate(records)) for records in sent]
-
-
-READER = """
-import asyncio, sys
-from magnetar.client import EARLIEST, connect
-
-async def main():
-    async with connect(sys.argv[1]) as client, client.reader(sys.argv[2], start=EARLIEST) as reader:
-        for _ in range(int(sys.argv[3])):
-            message = await anext(aiter(reader))
-            print(message.payload.decode(), message.key)
-
-asyncio.run(main())
-"""
-
-
-@pytest.mark.system
-@pytest.mark.parametrize("release", RELEASES)
-async def test_released_clients_read_whole_and_divided_batches(regions: Regions, tmp_path: Path, release: str) -> None:
-    await link_topic(regions, shards=(1, 2))
-    await publish(regions.east, range(30))
-    await publish(regions.east, [30])
-    await drained(regions.east)
-    environment = os.environ | released_environment(tmp_path / "release", release)
-    command = [sys.executable, "-P", "-c", READER, regions.west.broker.address, TOPIC, "31"]
-    output = await asyncio.to_thread(subprocess.check_output, command, env=environment, text=True, timeout=60)
-    assert sorted(output.splitlines()) == sorted(f"east {number}  key {number % 16}" for number in range(31))

@@ -4,7 +4,6 @@ import json
 import os
 import subprocess
 import sys
-import time
 from collections.abc import Mapping
 from contextlib import ExitStack
 from pathlib import Path
@@ -12,7 +11,6 @@ from pathlib import Path
 import pytest
 from pydantic import BaseModel
 
-from magnetar.client import OrderRefused
 from magnetar.client.sync import EARLIEST, LATEST, MessageId, connect
 from testing.ports import free_ports
 from testing.released_version import released_environment
@@ -29,7 +27,7 @@ class Job(BaseModel):
 
 @pytest.fixture
 def released(tmp_path: Path) -> Mapping[str, str]:
-    return released_environment(tmp_path / "released", "93672703")
+    return released_environment(tmp_path / "released")
 
 
 class Region:
@@ -100,20 +98,16 @@ def test_replication_works_in_both_directions_at_each_step_of_an_upgrade(
         east.switch_to(west, 1)
         west.work(2)
         west.switch_to(east, 2)
-        with pytest.raises(OrderRefused, match="west runs a version that cannot verify its copy"):
-            east.admin.geo.verify(NAMESPACE)
+        assert east.admin.geo.verify(NAMESPACE, max_lag=PATIENCE_S).differences == ()
 
-        assert east.admin.cluster.level().level > west.admin.cluster.level().level == 7
+        assert east.admin.cluster.level().level > west.admin.cluster.level().level == 12
         east.admin.subscriptions.create("prices", "euros", where={"currency": "EUR"})
-        while "does not support filters" not in str(east.admin.geo.status(NAMESPACE)):
-            time.sleep(0.1)
-        assert west.admin.subscriptions.list("prices") == []
-        east.admin.subscriptions.delete("prices", "euros")
         east.admin.topics.split("jobs")
         west.kill()
         east.work(3)
         west.start(released)
         east.switch_to(west, 3)
+        assert [one.subscription for one in west.admin.subscriptions.list("prices")] == ["euros"]
         west.work(4)
         west.admin.geo.wait(NAMESPACE, timeout=PATIENCE_S)
 

@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-import os
 import sys
 from base64 import b64decode
 
@@ -26,23 +25,6 @@ from testing.gateway_world import gateway_for, refusal
 from testing.geo_admin import until
 from testing.large_messages import send, stored, sums, until_limit
 from testing.pulsar import address_of
-from testing.released_version import released_environment
-
-RELEASED_CONSUMERS = """
-import sys
-from magnetar.client.sync import EARLIEST, LATEST, DeadLetter, MagnetarError, connect
-with connect(sys.argv[1]) as client:
-    for consumer in (
-        client.reader("orders", stop=LATEST),
-        client.stream_consumer("orders", subscription="s", start=EARLIEST),
-        client.queue_consumer("orders", subscription="q", start=EARLIEST, dead_letter=DeadLetter(after=1)),
-    ):
-        try:
-            with consumer:
-                print(consumer.receive(60).payload[:10])
-        except MagnetarError as error:
-            print(error)
-"""
 
 
 async def python(*arguments, **options):
@@ -165,20 +147,6 @@ async def test_a_line_from_the_command_line_reaches_a_pipeline_and_its_dead_lett
     assert await stored(world.client, "orders.p.dead") == sums(rows[1])
     async with world.client.reader("out") as reader:
         assert json.loads((await reader.receive(PATIENCE_S)).payload) == {"n": 1, "size": limit - 1000}
-
-
-@pytest.fixture
-def released(tmp_path):
-    return released_environment(tmp_path / "released", "77dbe906")
-
-
-async def test_a_released_client_stops_with_an_error_and_skips_nothing(world, payload, released):
-    await send(world.client, payload, b"after")
-    out = await python("-c", RELEASED_CONSUMERS, world.broker.address, env=os.environ | released)
-    assert out.count(b"too old to read the next messages") == 3, out
-    async with world.client.queue_consumer(TOPIC, subscription="q") as queue:
-        message = await queue.receive(PATIENCE_S)
-    assert (sums(message.payload), message.redelivery_count) == (sums(payload), 0)
 
 
 async def test_below_the_feature_level_the_policy_is_refused_and_kafkas_setting_has_no_effect(tmp_path):

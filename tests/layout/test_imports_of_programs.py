@@ -16,7 +16,7 @@ IMPORT = re.compile(
     r"""(?:from ((?:magnetar|testing)[\w.]*) import (\([^)]*\)|[\w, ]+)|import (magnetar[\w.]*\w))""",
     re.M,
 )
-FOR_EARLIER_RELEASES = ("compat/", "broker/test_released_versions.py", "performance/allocations.py")
+FOR_EARLIER_RELEASES = ("compat/", "broker/test_released_versions.py")
 
 
 @cache

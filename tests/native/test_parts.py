@@ -1,10 +1,7 @@
 """A consumer gets only its own messages of a batch, and they are the same as if it had got the whole batch."""
 
 import asyncio
-import json
-import os
 import pickle
-import sys
 from array import array
 from collections import Counter
 from contextlib import AsyncExitStack
@@ -25,7 +22,6 @@ from magnetar.wire.batch import TOMBSTONES, Codec, Columns, MalformedBatch, enco
 from testing.broker_world import KEYSPACE, PATIENCE_S
 from testing.gateway_world import gateway_for
 from testing.record_batches import KafkaRecord, altered, record_batch
-from testing.released_version import released_environment
 
 PRODUCER = {"producer_id": bytes(16), "epoch": 0, "previous": -1, "last": 999}
 QUEUE = {"subscription": "work", "start": EARLIEST}
@@ -192,43 +188,3 @@ async def test_the_gateway_receives_at_most_twice_the_bytes_of_its_jobs(client, 
             pulled += [one["payload"].encode() for one in await caller.pull(max_messages=20)]
     assert sorted(pulled) == sorted(payloads)
     assert JOB_BYTES < received["bytes"] / len(pulled) <= 2 * JOB_BYTES
-
-
-WORKER = """
-import sys
-from magnetar.client.sync import EARLIEST, connect
-with connect(sys.argv[1]) as c, c.queue_consumer("jobs", subscription="s", start=EARLIEST, prefetch=7) as queue:
-    for _ in range(50):
-        with queue.receive() as message:
-            print(message.payload.decode())
-"""
-
-
-@pytest.fixture(scope="module")
-def released(tmp_path_factory):
-    return os.environ | released_environment(tmp_path_factory.mktemp("released"), "77dbe906")
-
-
-def python(*arguments, env=None):
-    return asyncio.create_subprocess_exec(sys.executable, *arguments, env=env, stdout=asyncio.subprocess.PIPE)
-
-
-async def test_a_released_client_still_gets_whole_batches(client, released):
-    client, address = client
-    payloads = await publish(client, 50)
-    output, _ = await (await python("-c", WORKER, address, env=released)).communicate()
-    assert output.split() == payloads
-
-
-async def test_the_client_accepts_whole_batches_from_a_released_broker(released, received, tmp_path):
-    options = "--data-dir", tmp_path, "--port", "0", "--http-port", "0", "--output", "json"
-    server = await python("-m", "magnetar", "standalone", *options, env=released)
-    try:
-        async with connect(json.loads(await server.stdout.readline())["server"]) as client:
-            payloads = await publish(client, 50)
-            async with client.queue_consumer("jobs", **QUEUE, prefetch=7) as queue:
-                assert [(await queue.receive()).payload for _ in payloads] == payloads
-        assert received["bytes"] > 5 * 50 * JOB_BYTES
-    finally:
-        server.kill()
-        await server.wait()

@@ -1,4 +1,4 @@
-"""How many objects a broker's Python allocates for a batch, beside the first release: `make allocations`.
+"""How many objects a broker's Python allocates for a batch, beside the last release: `make allocations`.
 
 Python does not count them, so a few lines of C do, between its object allocator and its callers (PEP 445). They are
 compiled for the measurement, by `cc`, and loaded by each process of the cluster when its interpreter starts. What
@@ -14,17 +14,12 @@ import sys
 import tempfile
 from pathlib import Path
 
+from magnetar.cli.bench import local_cluster
 from magnetar.cli.bench.payloads import generated
 from magnetar.cli.bench.target import target
 from magnetar.cli.bench.topics import new_producers, new_topics
+from magnetar.cli.framework.command import CommandFailed
 from magnetar.client import MagnetarError, Producer, connect
-
-try:
-    from magnetar.cli.bench import local_cluster
-    from magnetar.cli.framework.command import CommandFailed
-except ImportError:  # This file also runs with the released sources.
-    from magnetar.cli import local_cluster
-    from magnetar.cli.command import CommandFailed
 
 COUNTER = r"""
 #include <fcntl.h>
@@ -67,8 +62,6 @@ import ctypes, os
 folder = os.path.dirname(__file__)
 ctypes.CDLL(os.path.join(folder, "counter.so")).count_into(os.path.join(folder, str(os.getpid())).encode())
 """
-ClusterSize = getattr(local_cluster, "ClusterSize", None) or local_cluster.Size
-"""The first release has the second name."""
 BATCHES = 5000
 LOADS = (
     ("batches of 1,000 messages to one topic", 1, 1000, 32),
@@ -88,7 +81,7 @@ def main(data_dir: Path) -> None:
             sys.exit(f"needs a C compiler named cc: {error}")
         (folder / "sitecustomize.py").write_text(START)
         os.environ["PYTHONPATH"] = os.pathsep.join([name, *filter(None, [os.environ.get("PYTHONPATH")])])
-        with target(None, ClusterSize(3, 1), data_dir) as cluster:
+        with target(None, local_cluster.ClusterSize(3, 1), data_dir) as cluster:
             broker = next(member.process.pid for member in cluster.members if member.name == "broker0")
             asyncio.run(measure(cluster.servers, folder / str(broker)))
 

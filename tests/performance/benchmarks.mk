@@ -15,7 +15,7 @@ bench-figures: ## Measure all figures of the manual's performance page, or conti
 bench-gateway: $(VENV)/.dev ## Compare batched publishing through the gateway with the Python client; SIZE=1024 sets the bytes per message
 	$(BIN)/python tests/performance/gateway_rate.py --size $(or $(SIZE),1024)
 
-bench-queues: $(VENV)/.dev ## Compare Python queues and HTTP pulls with an earlier release; RUN=memory shows the memory that leases take
+bench-queues: $(VENV)/.dev ## Compare Python queues and HTTP pulls with the last release; RUN=memory shows the memory that leases take
 	$(BIN)/python tests/performance/queues.py $(or $(RUN),rates)
 
 bench-transactions: $(VENV)/.dev ## Check transactions with real processes; RUN=sum runs them through splits and killed brokers, RUN=ratios compares them with plain sends
@@ -30,7 +30,7 @@ bench-relay: $(VENV)/.dev ## Compare publishing through a relaying broker with d
 bench-takeover: $(VENV)/.dev ## Measure how long the topics of a killed broker are unavailable; TOPICS=n sets the number of topics
 	$(BIN)/python tests/performance/takeover.py --topics $(or $(TOPICS),2000)
 
-bench-false-alarms: $(VENV)/.dev ## Count needless takeovers on a fully loaded machine, beside an earlier release or the checkout OTHER=path; DURATION=900 sets the seconds
+bench-false-alarms: $(VENV)/.dev ## Count needless takeovers on a fully loaded machine, beside the last release or the checkout OTHER=path; DURATION=900 sets the seconds
 	$(BIN)/python tests/performance/false_alarms.py --seconds $(or $(DURATION),900) $(if $(OTHER),--other $(OTHER)) --data-dir $(or $(DATA_DIR),.)
 
 bench-pauses: $(VENV)/.dev etcd ## Measure how long clients wait when a server, disk or link fails; ONLY='broker-killed slow-disk' selects faults; needs root, and Debian's iproute2 and nftables
@@ -94,10 +94,9 @@ bench-check: $(VENV)/.dev ## Run a short benchmark that checks performance ratio
 	$(BIN)/python tests/performance/bench.py --check --data-dir $(or $(DATA_DIR),.)
 
 bench-released: $(VENV)/.dev ## Compare the benchmark workloads with the latest release in short alternating runs; ONLY=words selects workloads, AGAINST=path compares with another checkout, OPTIONS=--help lists more
-	$(BIN)/python -m pip install -q 'hdrhistogram>=0.10.3,<0.11'  # The benchmark command of releases before 0.2.0 needs it
 	$(BIN)/python tests/performance/released.py $(if $(ONLY),--only '$(ONLY)') $(if $(AGAINST),--against $(AGAINST)) --data-dir $(or $(DATA_DIR),.) $(OPTIONS)
 
-bench-allocations: $(VENV)/.dev ## Measure the memory that the broker allocates for each batch, compared with the first release; needs a C compiler
+bench-allocations: $(VENV)/.dev ## Measure the memory that the broker allocates for each batch, compared with the last release; needs a C compiler
 	$(BIN)/python tests/performance/allocations.py --data-dir $(or $(DATA_DIR),.)
 
 bench-peers: $(VENV)/.dev ## Run the benchmarks against NATS, Kafka and Pulsar, which are downloaded into MAGNETAR_PEERS_CACHE

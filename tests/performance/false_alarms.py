@@ -21,7 +21,6 @@ from cluster.harness import Cluster, Process
 from magnetar.client import MagnetarError, connect
 from testing.released_version import SOURCES, released_environment
 
-RELEASE = "93672703"
 TOPICS = 6
 SENDERS, MESSAGES = 24, 200
 PROGRESS_S = 30.0
@@ -80,7 +79,7 @@ def compare(options: argparse.Namespace, folder: Path, stack: ExitStack) -> bool
     if options.other:
         path = os.pathsep.join(str(options.other.resolve() / source) for source in SOURCES)
     else:
-        path = released_environment(folder / "released", RELEASE)["PYTHONPATH"]
+        path = released_environment(folder / "released")["PYTHONPATH"]
     clusters = {name: Cluster(folder / name, brokers=options.brokers, settings=SETTINGS) for name in ("this", "other")}
     for process in clusters["other"].processes.values():
         process.inside = ("env", f"PYTHONPATH={path}", "PYTHONDONTWRITEBYTECODE=1")
@@ -107,7 +106,7 @@ def compare(options: argparse.Namespace, folder: Path, stack: ExitStack) -> bool
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seconds", type=float, default=900, help="how long to publish (default: 900)")
-    parser.add_argument("--other", type=Path, help=f"another checkout (default: commit {RELEASE} from the history)")
+    parser.add_argument("--other", type=Path, help="another checkout (default: the last release)")
     parser.add_argument("--brokers", type=int, default=3)
     parser.add_argument(
         "--busy", type=int, default=2 * len(os.sched_getaffinity(0)), help="the number of busy programs"

@@ -27,7 +27,7 @@ from magnetar.client import LATEST, Client, OrderRefused, TopicNotFound, connect
 from testing.delaying_proxy import DelayingProxy
 from testing.forked_server import ForkedServer
 from testing.ports import free_port
-from testing.released_version import RELEASES, released_environment
+from testing.released_version import RELEASED, released_environment
 
 NAMESPACE = "shop/eu"
 TOPIC = f"{NAMESPACE}/orders"
@@ -281,7 +281,7 @@ def main() -> None:
     parser.add_argument("--kills", type=int, default=10, help="the number of kills, and of outages, of each cluster")
     parser.add_argument("--seed", type=int, default=1, help="determines the order of the faults")
     parser.add_argument("--size-mb", type=int, default=100, help="what each turn of `ratios` publishes")
-    parser.add_argument("--against", default=RELEASES[1], help="the commit of the older version")
+    parser.add_argument("--against", default=RELEASED, help="the commit of the older version")
     parser.add_argument("--data-dir", type=Path, default=Path(), help="on the disk to measure")
     asked, began = parser.parse_args(), time.monotonic()
     with tempfile.TemporaryDirectory(prefix="magnetar-geo-", dir=asked.data_dir) as name:

@@ -1,6 +1,6 @@
 """Measures queues with a standalone server, a gateway and a worker in separate processes.
 
-`rates` compares this checkout with a release, in alternating rounds. It fails if a ratio is below its goal.
+`rates` compares this checkout with the last release, in alternating rounds. It fails if a ratio is below its goal.
 `memory` shows how much the processes grow with the number of open leases.
 """
 
@@ -22,7 +22,6 @@ from urllib.parse import urlsplit
 
 from magnetar.client import EARLIEST, connect
 
-RELEASE = "93672703"
 PAYLOAD = b"x" * 100
 
 
@@ -37,10 +36,10 @@ class Load(NamedTuple):
 
 LOADS = {
     "Python queue": Load(200_000, 0, 1, 0.95),
-    "HTTP, 100 per pull, 8 workers": Load(24_000, 100, 8, 0.8),
-    "HTTP, 10 per pull, 8 workers": Load(8_000, 10, 8, 0.8),
-    "HTTP, 1 per pull, 16 workers": Load(1_600, 1, 16, 0.8),
-    "HTTP, 1 per pull, 1 worker": Load(400, 1, 1, 0.8),
+    "HTTP, 100 per pull, 8 workers": Load(24_000, 100, 8, 0.95),
+    "HTTP, 10 per pull, 8 workers": Load(8_000, 10, 8, 0.95),
+    "HTTP, 1 per pull, 16 workers": Load(1_600, 1, 16, 0.95),
+    "HTTP, 1 per pull, 1 worker": Load(400, 1, 1, 0.95),
 }
 
 
@@ -116,14 +115,14 @@ def compare_rates(rounds: int, scale: float) -> int:
     from testing.released_version import released_environment
 
     with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
-        sources = {"PYTHONPATH": released_environment(Path(folder), RELEASE)["PYTHONPATH"]}
+        sources = {"PYTHONPATH": released_environment(Path(folder))["PYTHONPATH"]}
         sides = [(one, stack.enter_context(servers(one)), []) for one in (os.environ | sources, dict(os.environ))]
         for number in range(rounds):
             print(f"round {number + 1} of {rounds}", file=sys.stderr)
             for environment, (server, gateway, _), results in sides:
                 command = [sys.executable, __file__, "round", server, gateway, "--scale", str(scale)]
                 results.append(json.loads(subprocess.check_output(command, env=environment)))
-    print(f"{'messages/s':32}{RELEASE:>10}{'now':>10}{'ratio':>8}{'goal':>8}")
+    print(f"{'messages/s':32}{'release':>10}{'now':>10}{'ratio':>8}{'goal':>8}")
     missed = False
     for name, load in LOADS.items():
         before, now = (median(result[name] for result in results) for _, _, results in sides)

@@ -178,7 +178,7 @@ def print_runs(names: list[str], other: Mapping[str, str], runs: int, data_dir: 
 
 def main() -> None:
     sys.path.insert(0, str(TESTS))
-    from testing.released_version import RELEASES, SOURCES, unpack_released
+    from testing.released_version import SOURCES, unpack_released
 
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--only", default="", help="loads whose name has this text")
@@ -201,7 +201,7 @@ def main() -> None:
         folder = Path(name).resolve()
         checkout = asked.against.resolve() if asked.against else folder / "sources"
         if asked.against is None:
-            unpack_released(checkout, *SOURCES, release=RELEASES[-1])
+            unpack_released(checkout, *SOURCES)
         other = {"PYTHONPATH": os.pathsep.join(str(checkout / source) for source in SOURCES)}
         if in_turns:
             print_turns(in_turns, other, asked.turns, folder)

@@ -16,7 +16,7 @@ from magnetar.pipelines import DuckDB, Postgres
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 from testing.postgres_server import postgres_server
-from testing.released_version import released_environment
+from testing.released_version import RELEASED, released_environment
 
 RATIO_MIN = 0.95
 WRITES = 12
@@ -39,7 +39,7 @@ def measure(dsn: str, folder: str, count: int) -> dict[str, float]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--against", default="93672703")
+    parser.add_argument("--against", default=RELEASED)
     parser.add_argument("--rows", type=int, default=10_000, help="rows in each write")
     parser.add_argument("--rounds", type=int, default=7)
     parser.add_argument("--measure", nargs=2, help=argparse.SUPPRESS)

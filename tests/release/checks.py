@@ -10,7 +10,7 @@ with the lowest libraries, and the mirror's tests on the newest PostgreSQL, beca
 
 from release.schedule import CORES, Check
 
-INCLUDED = {"suite-released-quick", "suite-kafka-differential", "suite-spark-flink"}
+INCLUDED = {"suite-kafka-differential", "suite-spark-flink"}
 """The suites that are a part of another."""
 
 HOUR_OF_CUTS = "tests/cluster/test_hour_of_cuts.py"
@@ -61,7 +61,6 @@ CHECKS = (
     Check("suite-packaging", 8, 0.6),
     Check("test-lowest", 1, 1.8),
     Check("suite-random-queries", 9, 1.0),
-    Check("suite-released", 45, 0.7),
     Check("cluster-light-long", 38, 0.7, cluster_tests("together and long", RESULTS_IN_TABLES)),
     Check("cluster-light", 12, 0.6, cluster_tests("together and not long")),
     Check("suite-pulsar-admin", 2, 0.8),

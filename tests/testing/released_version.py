@@ -10,8 +10,9 @@ import pytest
 
 from testing.archives import unpack
 
-RELEASES = ("8398162", "9061e203", "93672703", "94b8d396", "2e9089d6", "77dbe906", "68524743")
-RELEASED = RELEASES[0]
+RELEASED = "df0637d0"
+"""The last release, 0.6.0. Tests run an earlier one only to get the data that it stores."""
+RELEASES = ("8398162",)
 SOURCES = ("client", "proto", "metadata", "serving", "bookies")
 REPOSITORY = Path(__file__).parents[2]
 COMPAT_DATA = REPOSITORY / "tests/data/compat"
@@ -31,4 +32,4 @@ def released_environment(folder: Path, release: str = RELEASED) -> dict[str, str
     """The variables by which Python imports the released sources, which are stored in `folder`."""
     unpack_released(folder, *SOURCES, release=release)
     roots = os.pathsep.join(str(folder / source) for source in SOURCES)
-    return {"PYTHONPATH": roots, "PYTHONDONTWRITEBYTECODE": "1"}
+    return {"PYTHONPATH": roots, "PYTHONDONTWRITEBYTECODE": ""}  # Only the first process compiles the sources.

@@ -26,6 +26,7 @@ TIERS = ("unit", "integration", "system")
 FILES = {
     "system": (
         "deploy/*",
+        "compat/test_released_*",
         "console/test_in_a_browser.py",
         "pipelines/sinks/test_full_sinks.py",
         "pipelines/mirror/test_changed_sources.py",

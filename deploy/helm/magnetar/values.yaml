@@ -95,7 +95,7 @@ outside:
   # magnetar-broker-0.mq.example.com.
   host: ""
   # If set, each broker gets a load balancer and a name in this domain, such as magnetar-broker-0.DOMAIN. All clients
-  # are sent to these names, even those inside Kubernetes. Python clients before 0.5.0 need this instead of `host`.
+  # are sent to these names, even those inside Kubernetes.
   domain: ""
   # The networks that may connect, such as 203.0.113.0/24. If empty, all networks may connect.
   networks: []

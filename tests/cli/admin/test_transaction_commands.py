@@ -2,28 +2,13 @@
 
 import asyncio
 import json
-import os
-import subprocess
-import sys
 
 import pytest
 
 from magnetar.client import TransactionAborted, connect
 from testing.forked_standalone import standalone
-from testing.open_transaction import OpenTransaction, publish_aborted
-from testing.released_version import RELEASES, released_environment
+from testing.open_transaction import OpenTransaction
 from testing.wait_notes import without_wait_notes
-
-CONSUME = """
-import sys
-from magnetar.client import EARLIEST
-from magnetar.client.sync import connect
-
-with connect(sys.argv[1]) as client:
-    for kind in ("stream", "queue"):
-        with getattr(client, kind + "_consumer")("orders", subscription=kind, start=EARLIEST) as consumer:
-            print(*(consumer.receive().payload.decode() for _ in range(3)))
-"""
 
 
 def test_an_operator_lists_describes_and_aborts_a_transaction(magnetar) -> None:
@@ -64,21 +49,3 @@ def test_read_names_the_transaction_that_it_waits_for(magnetar, options, printed
 
     with standalone() as server:
         asyncio.run(check(server))
-
-
-@pytest.mark.system
-def test_a_released_client_receives_only_committed_messages(tmp_path) -> None:
-    async def publish(server: str) -> None:
-        async with connect(server) as client, client.producer("orders") as producer:
-            await publish_aborted(client, producer, b"aborted")
-            async with client.transaction() as tx:
-                tx.send_many(producer, [b"first", b"second"])
-            await publish_aborted(client, producer, b"aborted", b"aborted")
-            await producer.send(b"plain")
-
-    environment = os.environ | released_environment(tmp_path, RELEASES[1])
-    with standalone() as server:
-        asyncio.run(publish(server))
-        command = [sys.executable, "-P", "-c", CONSUME, server]
-        ran = subprocess.run(command, env=environment, stdout=subprocess.PIPE, text=True, check=True, timeout=60)
-    assert ran.stdout.splitlines() == ["first second plain"] * 2

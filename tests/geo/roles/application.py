@@ -3,7 +3,7 @@
 Usage: application.py SERVER KAFKA PERIOD TOPIC...
 
 Each line of output is `EVENT TOPIC VALUE`. The value of a message is `PERIOD:NUMBER`, and its key follows from the
-number. The program also runs with the client of commit 9061e203, if it is given only the topic `legacy`.
+number. The program also runs with the client of the last release, if it is given only the topic `legacy`.
 """
 
 import itertools

@@ -1,8 +1,8 @@
 """`make geo-roles`: changes the primary of two real clusters again and again while applications run.
 
-The applications use streams, a queue, scheduled messages, Avro, a Kafka group and the client of commit 9061e203. Before
-a failover the link is paused for a moment, so that messages are left behind, and then the primary is killed. It returns
-during the next period. The program exits with 1 if a guarantee is broken. It needs the git history.
+The applications use streams, a queue, scheduled messages, Avro, a Kafka group and the client of the last release.
+Before a failover the link is paused for a moment, so that messages are left behind, and then the primary is killed. It
+returns during the next period. The program exits with 1 if a guarantee is broken. It needs the git history.
 """
 
 import argparse
@@ -25,7 +25,7 @@ from geo.roles.history import History
 from magnetar.client import LATEST, ClusterUnavailable, OrderRefused, Schema
 from magnetar.client.sync import connect
 from testing.ports import free_ports
-from testing.released_version import RELEASES, released_environment
+from testing.released_version import released_environment
 
 NAMESPACE = "public/default"
 TOPICS = ("stream", "queue", "scheduled", "avro", "kafka")
@@ -35,8 +35,7 @@ MESSAGES_MIN = 30
 PATIENCE_S = 120.0
 REFUSALS = {
     "kafka": ("POLICY_VIOLATION", "Group authorization failed"),
-    LEGACY: ("OrderRefused", "OrderRefused"),
-    **dict.fromkeys(("stream", "queue", "scheduled", "avro"), ("NotPrimary", "NotPrimary")),
+    **dict.fromkeys(("stream", "queue", "scheduled", "avro", LEGACY), ("NotPrimary", "NotPrimary")),
 }
 """The errors with which the producer and the consumer of each topic end after a switch."""
 
@@ -147,7 +146,7 @@ class Applications:
 class Run:
     def __init__(self, folder: Path, seed: int, stack: ExitStack) -> None:
         self.rng = random.Random(seed)
-        self.released: Mapping[str, str] = released_environment(folder / "released", RELEASES[1])
+        self.released: Mapping[str, str] = released_environment(folder / "released")
         self.log = stack.enter_context((folder / "applications.log").open("w"))
         self.histories = {topic: History(topic) for topic in (*TOPICS, LEGACY)}
         self.primary, self.standby = Region(folder, "east", stack), Region(folder, "west", stack)

@@ -1,9 +1,6 @@
 """Real clients read a compacted topic that has gaps at its start, in its middle, inside batches and at its end."""
 
 import asyncio
-import json
-import os
-import sys
 import time
 
 import pytest
@@ -22,7 +19,6 @@ from magnetar.client import OrderRefused
 from magnetar.kafka.protocol.apis import ApiKey
 from testing.broker_world import PATIENCE_S, eventually
 from testing.kafka_client import RawKafkaClient
-from testing.released_version import RELEASES, released_environment
 
 TOPIC = "public/default/table"
 HEADERS = [("h", b"1"), ("h", b"2")]
@@ -133,42 +129,6 @@ async def test_only_a_recent_client_gets_a_marker_and_only_for_a_gap_at_the_end(
                 found += [one.offset for one in records if one.offset >= position]
                 position = batch.base_offset + batch.last_offset_delta + 1
             assert found == [offset for offset, *_ in left_from(start)] + [END - 1] * (version == 11)
-
-
-RELEASED_CLIENT = """
-import asyncio, json, sys
-from magnetar.client import EARLIEST, LATEST, connect
-
-async def main():
-    async with connect(sys.argv[1]) as client:
-        async with client.reader("table", stop=LATEST) as reader:
-            found = [[message async for message in reader]]
-        for name, open in (("stream", client.stream_consumer), ("queue", client.queue_consumer)):
-            async with open("table", subscription=name, start=EARLIEST) as consumer:
-                found.append([await consumer.receive() for _ in found[0]])
-                for message in found[-1]:
-                    await consumer.ack(message)
-            assert (await client.admin.subscriptions.describe("table", name)).backlog_messages == 0
-        async with client.producer("table") as producer:
-            await producer.send(b"new", key="a")
-    print(json.dumps([[(m.id.offset, m.key, m.payload.decode()) for m in messages] for messages in found]))
-
-asyncio.run(main())
-"""
-
-
-@pytest.mark.system
-async def test_the_native_client_of_the_last_release_reads_across_gaps(gaps, broker, tmp_path):
-    environment = os.environ | released_environment(tmp_path, RELEASES[1])
-    process = await asyncio.create_subprocess_exec(
-        sys.executable, "-c", RELEASED_CLIENT, broker.address, env=environment, stdout=asyncio.subprocess.PIPE
-    )
-    try:
-        output, _ = await asyncio.wait_for(process.communicate(), 4 * PATIENCE_S)
-    finally:
-        if process.returncode is None:
-            process.kill()
-    assert json.loads(output) == [[[offset, key, value.decode()] for offset, key, value in LEFT]] * 3
 
 
 @pytest.mark.parametrize("codec", ["none", "lz4"])

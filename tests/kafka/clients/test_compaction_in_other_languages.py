@@ -17,7 +17,7 @@ from magnetar.client import LATEST, connect
 from magnetar.kafka.partitions.reader import PartitionRead
 from testing.connect_worker import OFFSETS_S, connect_worker, until
 from testing.programs import run
-from testing.released_version import RELEASES, released_environment
+from testing.released_version import released_environment
 
 PROGRAMS = Path(__file__).parent / "programs"
 QUIET = "org.slf4j:slf4j-nop:1.7.36"
@@ -127,7 +127,7 @@ class Servers:
             return [messages - await count(topic) for topic, messages in zip(topics, before, strict=True)]
 
 
-@pytest.fixture(params=["", RELEASES[1]], ids=["current", "upgraded"])
+@pytest.fixture(params=["", "9061e203"], ids=["current", "upgraded"])
 def servers(request, tmp_path) -> Iterator[Servers]:
     made = Servers(tmp_path / "cluster", request.param)
     with made.cluster:

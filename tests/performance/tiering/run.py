@@ -18,7 +18,7 @@ from performance.tiering import faults, latency, throughput
 
 from magnetar.cli.framework.quantities import parse_size
 from testing.minio_server import MINIO, minio_server
-from testing.released_version import RELEASES
+from testing.released_version import RELEASED
 
 RUNS = {"faults": (faults.run, "2GB"), "latency": (latency.run, "500MB"), "throughput": (throughput.run, "1GB")}
 """Each run with its full size."""
@@ -28,7 +28,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("run", choices=RUNS)
     parser.add_argument("--size", type=parse_size, help="the bytes to archive; kills and durations shrink with it")
-    parser.add_argument("--against", default=RELEASES[1], help="the commit of the older version")
+    parser.add_argument("--against", default=RELEASED, help="the commit of the older version")
     parser.add_argument("--data-dir", type=Path, default=Path(), help="on the disk to measure")
     asked, began = parser.parse_args(), time.monotonic()
     if not MINIO.exists():

@@ -11,21 +11,6 @@ console, operator. */}}
 {{- printf "%s:%s" (required $message .Values.image.repository) (.Values.image.tag | default .Chart.AppVersion) }}
 {{- end }}
 
-{{/* Not empty if image.tag names a release before 0.5, whose servers reject the settings that were added since. */}}
-{{- define "magnetar.isOlderImage" -}}
-{{- if regexMatch "^v?0\\.[1-4]($|[-.@])" (toString .Values.image.tag) }}true{{ end }}
-{{- end }}
-
-{{/* The host that stands for all addresses of a pod. Older servers would accept only IPv6 on `::`. */}}
-{{- define "magnetar.anyHost" -}}
-{{- if include "magnetar.isOlderImage" . }}0.0.0.0{{ else }}::{{ end }}
-{{- end }}
-
-{{/* Takes a list of the root and a port. */}}
-{{- define "magnetar.listen" -}}
-{{- include "magnetar.anyHost" (first .) | replace "::" "[::]" }}:{{ last . }}
-{{- end }}
-
 {{- define "magnetar.selector" -}}
 app.kubernetes.io/name: magnetar
 app.kubernetes.io/instance: {{ .root.Release.Name }}
@@ -73,9 +58,6 @@ app.kubernetes.io/managed-by: {{ .root.Release.Service }}
 {{- end }}
 {{- if and .Values.outside.host (not .Values.security.issuer) }}
 {{- fail "outside.host needs security.issuer: without TLS and tokens, everyone could read and delete messages" }}
-{{- end }}
-{{- if and .Values.outside.host (include "magnetar.isOlderImage" .) }}
-{{- fail "outside.host needs brokers of 0.5.0 or newer, which relay to each other: remove or update image.tag" }}
 {{- end }}
 {{- .Values.outside.host | default "" }}
 {{- end }}

@@ -59,7 +59,7 @@ spec:
           args: [bookie]
           env:
             {{- include "magnetar.podName" . | nindent 12 }}
-            {{- if not (or (hasKey .Values.bookies.settings "node") (include "magnetar.isOlderImage" .)) }}
+            {{- if not (hasKey .Values.bookies.settings "node") }}
             - name: MAGNETAR_BOOKIE__NODE
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
             {{- end }}
@@ -73,7 +73,7 @@ spec:
             {{- if .Values.bookies.walVolume }}
             {{- $_ := set $settings "wal_dir" "/var/lib/magnetar-wal/bookie" }}
             {{- end }}
-            {{- $_ := set $settings "http_listen" (include "magnetar.listen" (list $ 7661)) }}
+            {{- $_ := set $settings "http_listen" "[::]:7661" }}
             {{- if .Values.backup.schedule }}
             {{- $_ := set $settings "keep_deleted_s" .Values.backup.keepDeletedSeconds }}
             {{- end }}

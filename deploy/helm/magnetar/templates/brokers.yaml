@@ -4,8 +4,7 @@
 {{- $clientCa := .Values.security.clientCaSecret }}
 {{- $domain := include "magnetar.domain" . }}
 {{- $outside := include "magnetar.outsideHost" . }}
-{{- $isCurrent := not (include "magnetar.isOlderImage" .) }}
-{{- $relays := and $isCurrent (or $outside (ne (toString .Values.brokers.settings.relay) "false")) }}
+{{- $relays := or $outside (ne (toString .Values.brokers.settings.relay) "false") }}
 {{- $dnsDelay := include "magnetar.dnsDelay" . | int }}
 {{- range $headless := list false true }}
 apiVersion: v1
@@ -100,11 +99,9 @@ spec:
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
             {{- end }}
             {{- $settings := dict "id" "$(POD_NAME)" "cluster" .Values.cluster "metadata" (include "magnetar.metadata" .) }}
-            {{- $_ := set $settings "http_listen" (include "magnetar.listen" (list $ 7651)) }}
+            {{- $_ := set $settings "http_listen" "[::]:7651" }}
             {{- $_ := set $settings "stop_s" "110" }}
-            {{- if $isCurrent }}
             {{- $_ := set $settings "join_delay_s" $dnsDelay }}
-            {{- end }}
             {{- if eq .Values.metadata.kind "etcd" }}
             {{- $_ := set $settings "metadata_quota_bytes" "8589934592" }}
             {{- end }}
@@ -128,7 +125,7 @@ spec:
             {{- $_ := set $settings "advertised_address" (printf "%s:7650" $host) }}
             {{- end }}
             {{- if .Values.brokers.kafka }}
-            {{- $_ := set $settings "kafka_listen" (include "magnetar.listen" (list $ 9092)) }}
+            {{- $_ := set $settings "kafka_listen" "[::]:9092" }}
             {{- $_ := set $settings "kafka_advertised_address" (printf "%s:9092" $clients) }}
             {{- if $outside }}
             {{- $_ := set $settings "kafka_listeners" "outside://[::]:9094" }}
@@ -137,7 +134,7 @@ spec:
             {{- end }}
             {{- end }}
             {{- if .Values.brokers.pulsar }}
-            {{- $_ := set $settings "pulsar_listen" (include "magnetar.listen" (list $ 6650)) }}
+            {{- $_ := set $settings "pulsar_listen" "[::]:6650" }}
             {{- if $relays }}
             {{- $_ := set $settings "pulsar_relay_listen" "[::]:6651" }}
             {{- end }}
@@ -173,7 +170,7 @@ spec:
             {{- end }}
             - {name: http, containerPort: 7651}
           {{- /* The other brokers get time to connect after this one has joined, before the next one stops. */}}
-          {{- include "magnetar.probes" (dict "ready" (ternary "/readyz?for=clients" "/readyz" $isCurrent) "delay" (and $dnsDelay (add $dnsDelay 10))) | nindent 10 }}
+          {{- include "magnetar.probes" (dict "ready" "/readyz?for=clients" "delay" (and $dnsDelay (add $dnsDelay 10))) | nindent 10 }}
           {{- include "magnetar.confined" . | nindent 10 }}
           {{- include "magnetar.resources" .Values.brokers | nindent 10 }}
           volumeMounts:

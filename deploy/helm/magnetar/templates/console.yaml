@@ -34,7 +34,7 @@ spec:
             - --port
             - "7640"
             - --host
-            - {{ include "magnetar.anyHost" $ | quote }}
+            - "::"
             - --url
             - {{ $url }}
             - --token-file

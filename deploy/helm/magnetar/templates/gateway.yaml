@@ -38,7 +38,7 @@ spec:
           args:
             - gateway
             - --host
-            - {{ include "magnetar.anyHost" $ | quote }}
+            - "::"
             - --server
             - {{ $name }}.{{ $namespace }}.svc:{{ ternary "7750" "7650" $secure }}
             {{- if $secure }}

@@ -118,7 +118,7 @@ spec:
           args: [metadata]
           env:
             {{- include "magnetar.podName" . | nindent 12 }}
-            {{- $settings := dict "data_dir" "/var/lib/magnetar/metadata" "http_listen" (include "magnetar.listen" (list $ 2380)) }}
+            {{- $settings := dict "data_dir" "/var/lib/magnetar/metadata" "http_listen" "[::]:2380" }}
             {{- $host := printf "$(POD_NAME).%s-metadata.%s.svc" $name .Release.Namespace }}
             {{- if $secure }}
             {{- $_ := set $settings "internal_listen" "0.0.0.0:2381" }}

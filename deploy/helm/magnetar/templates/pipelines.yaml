@@ -62,7 +62,7 @@ spec:
             - run
             - /etc/magnetar/pipeline/pipeline.py
             - --http-host
-            - {{ include "magnetar.anyHost" $ | quote }}
+            - "::"
             - --http-port
             - "7620"
             # The default of this option is a quarter of the node's memory, which may exceed the pod's limit.

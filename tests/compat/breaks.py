@@ -1,0 +1,21 @@
+"""What a program of the last release has to change. Each entry has its upgrade step, which the changelog gives too.
+
+Empty both tables when `RELEASED` moves to a new release.
+"""
+
+from typing import NamedTuple
+
+
+class Edit(NamedTuple):
+    """Applies an upgrade step to the examples of a page of the released manual, which must then pass."""
+
+    page: str
+    old: str
+    new: str
+    step: str
+
+
+REMOVED: dict[str, str] = {}
+"""The upgrade step for each pattern of names in the recorded API. An argument is written `FUNCTION(ARGUMENT)`."""
+
+EDITS: list[Edit] = []
