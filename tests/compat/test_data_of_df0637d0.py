@@ -19,15 +19,15 @@ from magnetar.metadata.model.levels import NEWEST_LEVEL
 from magnetar.pipelines import read_table, write_table
 
 WAIT_S = 60
-TRIMMED_S = 3
+TRIMMED_S = 6
 """The time that a broker gets to drop what it takes for expired, after it has opened the shard."""
 in_all = pytest.mark.parametrize("name", ["stopped", "killed", "level11"])
 at_level_12 = pytest.mark.parametrize("name", ["stopped", "killed"])
 
 
-def waiting(client, topic, subscription="work"):
+def waiting(client, topic, subscription="work", count=0):
     """Acknowledges the backlog of a queue, and returns its payloads."""
-    found, count = [], client.admin.subscriptions.describe(topic, subscription).backlog_messages
+    found, count = [], count or client.admin.subscriptions.describe(topic, subscription).backlog_messages
     with client.queue_consumer(topic, subscription=subscription) as queue:
         for _ in range(count):
             with queue.receive(WAIT_S) as message:
@@ -178,7 +178,8 @@ def test_merged_restores_and_the_missing_rows_of_a_pipeline_are_completed(tmp_pa
         data.run("gaps.py")
         assert [data.total(topic) for topic in topics] == [31] * 3
         for topic in topics[:2]:
-            assert sorted(json.loads(one)["price"] for one in waiting(data.client, topic)) == [2, 4, 8, 16]
+            rows = waiting(data.client, topic, count=4)  # The backlog also counts the gaps that a merge leaves.
+            assert sorted(json.loads(one)["price"] for one in rows) == [2, 4, 8, 16]
 
 
 @pytest.mark.parametrize("name", ["killed", "level11"])

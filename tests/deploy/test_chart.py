@@ -482,6 +482,8 @@ def test_the_last_release_upgrades_with_its_values_and_keeps_every_immutable_fie
     shutil.copy(old / "values.yaml", new)  # With --reuse-values, the new defaults do not apply.
     before, after = (manifests(*VARIANTS[variant], chart=chart) for chart in (old, new))
     for name, resource in before.items():
+        if resource["kind"] == "Job" and name not in after:  # Its name changes with its pod, which is immutable.
+            continue
         for field in "selector", "serviceName", "podManagementPolicy", "volumeClaimTemplates", "clusterIP", "type":
             assert after[name].get("spec", {}).get(field) == resource.get("spec", {}).get(field), name
         if resource["kind"] == "NetworkPolicy":

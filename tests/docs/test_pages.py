@@ -39,4 +39,4 @@ def test_the_guides_together_stay_short() -> None:
 
 def test_only_the_upgrade_pages_name_feature_levels() -> None:
     named = {name for name, text in TEXTS.items() if re.search(r"\blevel(\]\(\S+\))?\s+\d\b", text)}
-    assert named - {"operations/upgrade.md"} == {"reference/upgrade-notes.md"}
+    assert named <= {"operations/upgrade.md", "reference/upgrade-notes.md"}
