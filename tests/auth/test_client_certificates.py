@@ -9,7 +9,7 @@ from contextlib import suppress
 import pytest
 from prometheus_client import CollectorRegistry
 
-from magnetar.client import EARLIEST, InvalidArgument, MagnetarError, NotAuthorized, OrderRefused, connect
+from magnetar.client import EARLIEST, InvalidArgument, MagnetarError, NotAuthorized, connect
 from magnetar.node.authorization import TokenProblem
 from magnetar.node.certificates import new_authority
 from magnetar.node.client_certificates import holder_of
@@ -148,9 +148,6 @@ async def test_the_clusters_own_certificates_are_no_login_and_no_certificate_can
         await raw_pulsar(certified, operator)
     with pytest.raises(InvalidArgument, match="cannot operate"):
         await certified.admin.access.grant("cert:app", "*/*/*", "operate")
-    await certified.set_level(11)
-    with pytest.raises(OrderRefused, match="--raise"):
-        await certified.admin.access.grant("cert:new", "app-1", "produce")
 
 
 async def test_without_the_setting_a_certificate_is_no_login(shared, tmp_path):

@@ -14,7 +14,6 @@ from magnetar.client import (
     InvalidArgument,
     KafkaAcl,
     NotAuthorized,
-    OrderRefused,
     SubscriptionNotFound,
 )
 from magnetar.console.data.query_cache import Seen
@@ -250,13 +249,6 @@ async def test_the_rule_outlives_a_change_of_the_mode_and_the_loss_of_its_record
     await cluster.store.txn([], [Put(KEYSPACE.access_mode(), b"\xff")])
     await access.group_acls("optional")
     assert ((await access.mode()).mode, (await access.group_acls()).rule) == ("enforce", "optional")
-
-
-async def test_the_choice_waits_for_its_feature_level(shared):
-    await shared.set_level(11)
-    with pytest.raises(OrderRefused, match="cluster level --raise"):
-        await shared.admin.access.group_acls("optional")
-    assert "--raise" in (await shared.admin.access.group_acls("required", dry_run=True)).obstacles[0]
 
 
 async def test_whoami_the_check_and_the_console_show_the_acls(shared):

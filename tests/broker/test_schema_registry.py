@@ -208,12 +208,6 @@ async def test_a_schema_is_read_once_however_many_ways_lead_to_it(registry: Sche
     assert len((await registry._checker.text(last.schema_id)).named) == 80
 
 
-async def test_older_versions_of_magnetar_never_meet_a_schema() -> None:
-    async with MemoryStore() as store:
-        with pytest.raises(RpcError, match="magnetar cluster level --raise"):
-            await SchemaRegistry(store, KEYSPACE, "public/default").register(ANYONE, "orders-value", schema("a"))
-
-
 async def test_rights_are_those_on_the_topic_that_a_subject_names(registry: SchemaRegistry) -> None:
     """A producer may register and check, an administrator also delete and configure."""
 
@@ -324,20 +318,6 @@ async def test_only_operators_import(registry: SchemaRegistry) -> None:
         await registry.import_version(admin, Registered("x", 1, 5, schema("a")))
     with pytest.raises(RpcError, match="no right"):
         await registry.configuration.set_mode(admin, "x", RegistryMode.IMPORT)
-
-
-async def test_new_records_wait_for_the_feature_level() -> None:
-    async with MemoryStore() as store:
-        await raise_level(store, KEYSPACE, 6)
-        registry = SchemaRegistry(store, KEYSPACE, "public/default")
-        await registry.register(ANYONE, "orders-value", schema("a"))
-        for call in (
-            registry.register(ANYONE, "urn:order", schema("a")),
-            registry.import_version(ANYONE, Registered("x", 1, 5, schema("a"))),
-            registry.configuration.set_mode(ANYONE, "", RegistryMode.READONLY),
-        ):
-            with pytest.raises(RpcError, match="magnetar cluster level --raise"):
-                await call
 
 
 async def test_an_isolated_tenant_reads_only_its_own_schemas_by_id(store, registry) -> None:

@@ -8,7 +8,6 @@ from itertools import count
 import pytest
 
 from magnetar.catalog.companion_topics import Role
-from magnetar.catalog.partitions import Partitions
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.managed_log.segments.retention import RetentionRules
 from magnetar.metadata.cluster.backup import restored
@@ -332,20 +331,6 @@ SCHEDULE = Role(TopicPurpose.SCHEDULE, TOPIC)
 DEAD = Role(TopicPurpose.DEAD_LETTERS, TOPIC)
 
 
-async def test_a_topic_for_a_purpose_needs_the_level_that_older_versions_do_not_know(
-    store: FaultyStore, topics: TopicCatalog
-) -> None:
-    await topics.create(TOPIC, 1)
-    with pytest.raises(RpcError, match="magnetar cluster level --raise"):
-        await topics.get_or_create(f"{TOPIC}.mailer.dead", DEAD)
-    await raise_level(store, KEYSPACE, NEWEST_LEVEL)
-    created = await topics.get_or_create(f"{TOPIC}.mailer.dead", DEAD)
-    assert (created.purpose, created.source, len(created.shards)) == (TopicPurpose.DEAD_LETTERS, TOPIC, 1)
-    assert await topics.get_or_create(created.topic, DEAD) == created
-    assert await topics.get_or_create(created.topic, replace(DEAD, source=f"{TOPIC}2")) == created
-    assert await topics.get_or_create(created.topic) == created
-
-
 async def test_a_schedule_has_the_shards_of_its_topic_and_exists_only_beside_it(
     store: FaultyStore, topics: TopicCatalog
 ) -> None:
@@ -386,9 +371,6 @@ async def test_dead_letters_go_to_an_existing_topic_but_not_to_a_schedule(
     store: FaultyStore, topics: TopicCatalog
 ) -> None:
     dead = await topics.create(f"{TOPIC}.mailer.dead", 4)
-    with pytest.raises(RpcError, match="magnetar cluster level --raise"):
-        await topics.get_or_create(dead.topic, DEAD)
-    await raise_level(store, KEYSPACE, NEWEST_LEVEL)
     used = await topics.get_or_create(dead.topic, DEAD)
     assert (used.purpose, used.shards, used.policy.keeping.ttl_us) == (TopicPurpose.DEAD_LETTERS, dead.shards, 0)
     assert await topics.get_or_create(dead.topic, DEAD) == used
@@ -396,17 +378,6 @@ async def test_dead_letters_go_to_an_existing_topic_but_not_to_a_schedule(
     await topics.get_or_create(f"{TOPIC}.later", SCHEDULE)
     with pytest.raises(RpcError, match="choose another dead-letter topic"):
         await topics.get_or_create(f"{TOPIC}.later", DEAD)
-
-
-async def test_partitions_need_brokers_that_know_them(store: FaultyStore, topics: TopicCatalog) -> None:
-    await topics.create(TOPIC, 1)
-    with pytest.raises(RpcError, match="topics with partitions cannot be created yet: the cluster's feature level"):
-        await topics.create(f"{TOPIC}-2", 1, Partitions())
-    with pytest.raises(RpcError, match="topics with partitions cannot be created yet"):
-        await topics.with_partitions(TOPIC)
-    await raise_level(store, KEYSPACE, NEWEST_LEVEL)
-    assert (await topics.with_partitions(TOPIC)).partitions == (await topics.get(TOPIC)).partitions == 1
-    assert (await topics.create(f"{TOPIC}-2", 3, Partitions())).partitions == 3
 
 
 async def test_kafka_clients_do_not_see_messages_that_are_not_due(store: FaultyStore, topics: TopicCatalog) -> None:

@@ -208,7 +208,6 @@ def test_a_block_acknowledges_or_gives_back(cluster: ScriptedCluster, client: Cl
 def test_the_end_of_a_program_is_no_failure_of_its_message(
     cluster: ScriptedCluster, client: Client, ending: type[BaseException]
 ) -> None:
-    cluster.features = ["delivery"]
     with client.producer("clicks", batching=Batching(linger=1, max_messages=3)) as producer:
         producer.send_many([b"0", b"1", b"2"], keys=["ann"] * 3)
     with client.queue_consumer("clicks", subscription="q", start=EARLIEST, key_ordered=True, prefetch=3) as queue:
@@ -445,7 +444,6 @@ def test_ctrl_c_loses_no_message_that_has_just_arrived(
 def test_with_key_order_a_message_that_ctrl_c_kept_back_does_not_pass_a_failed_one(
     cluster: ScriptedCluster, client: Client, monkeypatch: pytest.MonkeyPatch, receive: str
 ) -> None:
-    cluster.features = ["delivery"]
     with client.producer("jobs", batching=Batching(max_messages=1)) as producer:
         producer.send_many([b"0", b"1"], keys=["k", "k"])
     with client.queue_consumer("jobs", subscription="q", key_ordered=True, start=EARLIEST) as queue:

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from magnetar.client import InvalidArgument, MessageId, MessageTooLarge
 from magnetar.gateway.core.positions import position_before, positions_after, start_of
-from magnetar.gateway.core.receipts import id_in, receipt_for
+from magnetar.gateway.core.receipts import Receipt, Subscription, parse_receipts
 from magnetar.gateway.http.bodies import messages_in, receipts_in
 from magnetar.gateway.http.exchange import json_text
 from magnetar.gateway.http.parameters import PUBLISH, PULL, parse_query
@@ -91,12 +91,12 @@ def test_a_body_with_receipts_has_nothing_else(value):
 
 
 def test_a_receipt_is_valid_only_unchanged_and_for_its_subscription():
-    receipt = receipt_for("a/b/orders", "mailer", MessageId(3, 1200), "ab12")
-    assert receipt == "3.1200.ab12.e6993c41"
-    assert id_in(receipt, "a/b/orders", "mailer") == MessageId(3, 1200)
-    for wrong in [(receipt, "a/b/orders", "audit"), (receipt.replace("1200", "1201"), "a/b/orders", "mailer")]:
+    mailer, delivery = Subscription("", "a/b/orders", "mailer"), Receipt(3, 1200, 1)
+    receipt, short = delivery.text(mailer), "3.1200.ab12.e6993c41"
+    assert parse_receipts([receipt, short], mailer) == ({delivery: receipt}, [short])
+    for text, subscription in (receipt, mailer._replace(name="audit")), (receipt.replace("1200", "1201"), mailer):
         with pytest.raises(InvalidArgument):
-            id_in(*wrong)
+            parse_receipts([text], subscription)
 
 
 def test_a_position_lists_a_split_shard_until_it_has_been_read():

@@ -2,8 +2,7 @@
 
 import pytest
 
-from magnetar.client import MessageId
-from magnetar.gateway.core.receipts import Receipt, Subscription, id_in, parse_receipts
+from magnetar.gateway.core.receipts import Receipt, Subscription, parse_receipts
 from magnetar.gateway.grpc_api.in_flight import InFlight
 from magnetar.wire.cursor_version import cursor_version, is_outdated
 
@@ -98,7 +97,6 @@ def test_a_receipt_has_a_fixed_form():
     text = receipt.text(subscription)
     assert text == "3.1200.eabd1f5632f666ffffffffffffff3e81.a6b2aec9"
     assert parse_receipts([text], subscription) == ({receipt: text}, [])
-    assert id_in(text, "a/b/orders", "mailer") == MessageId(3, 1200)
 
 
 def test_a_version_is_outdated_in_another_cluster_after_a_recreation_and_after_a_seek():

@@ -7,11 +7,10 @@ import pytest
 from gateway.test_grpc import Request, finish, received
 
 from magnetar.api.v1 import gateway_pb2 as pb
-from magnetar.client import EARLIEST, Backoff, ConsumerBusy, DeadLetter, MessageId, connect
-from magnetar.client._transport import connection
+from magnetar.client import EARLIEST, Backoff, ConsumerBusy, DeadLetter, MessageId
 from magnetar.client.consumer import core_of
 from magnetar.gateway.core import leased_queue
-from magnetar.gateway.core.receipts import Subscription, parse_receipts, receipt_for
+from magnetar.gateway.core.receipts import Subscription, _with_checksum, parse_receipts
 from magnetar.shard.dispatch import key_ordered, leases
 from testing.broker_fixtures import cluster  # noqa: F401
 from testing.gateway_world import PATIENCE_S, numbers_in, ok, refusal
@@ -96,7 +95,7 @@ async def test_a_stream_reports_outdated_receipts_as_expired_and_continues(site,
     await site.subscriptions.seek(TOPIC, WORK, EARLIEST)
     _, new = await received(call, 2)
     standby = await site.gateways[1].subscribe(type=pb.SUBSCRIPTION_TYPE_STREAM)
-    released = receipt_for(f"public/default/{TOPIC}", WORK, MessageId.parse(old.id), "0")
+    released = _with_checksum(f"public/default/{TOPIC}", WORK, "1.0.0")  # From an older gateway.
     for one, receipt in ((call, old.receipt), (call, released), (standby, new.receipt)):
         await one.write(Request(ack={"receipts": [receipt]}))
         assert await one.read() == pb.SubscribeResponse(expired=[receipt])
@@ -380,25 +379,6 @@ async def test_the_order_changes_between_runs_and_leases_stay(site, monkeypatch)
         assert numbers_in([await queue.receive(PATIENCE_S)]) == [2]
     assert not (await site.subscriptions.describe(TOPIC, WORK)).key_ordered
     ok(await site.gateways[0].on_queue("extend", leased))
-
-
-async def test_an_older_client_turns_off_only_the_key_order_of_older_clients(site, monkeypatch):
-    async def order_after_older_client(key_ordered):
-        with monkeypatch.context() as patch:
-            patch.setattr(connection, "FEATURES", [name for name in connection.FEATURES if name != "leases"])
-            async with (
-                connect(site.address) as old,
-                old.queue_consumer(TOPIC, subscription=WORK, key_ordered=key_ordered),
-            ):
-                return (await site.subscriptions.describe(TOPIC, WORK)).key_ordered
-
-    assert [await order_after_older_client(order) for order in (True, False, True)] == [True, False, True]
-    async with worker(site, key_ordered=True):
-        assert await order_after_older_client(True)
-    with pytest.raises(ConsumerBusy, match="too old"):
-        await order_after_older_client(False)
-    async with worker(site, key_ordered=False):
-        assert not await order_after_older_client(False)
 
 
 async def test_messages_without_a_key_do_not_wait_for_each_other(site):

@@ -18,8 +18,8 @@ import pytest
 
 from magnetar.api.v1 import gateway_pb2 as pb
 from magnetar.cli.servers import gateway as command
-from magnetar.client import MessageId, connect
-from magnetar.gateway.core.receipts import receipt_for
+from magnetar.client import connect
+from magnetar.gateway.core.receipts import Receipt, Subscription
 from magnetar.gateway.runtime import serving
 from magnetar.gateway.settings import Addresses, Settings
 from magnetar.node.certificates import new_authority
@@ -186,7 +186,7 @@ async def test_a_gateway_never_lends_its_own_token(secure, topic):
 
 async def test_a_gateway_that_lacks_the_ca_does_not_blame_the_request(secure, topic):
     [server] = re.findall(r"127\.0\.0\.1:\d+", secure[1].read_text())
-    receipt = receipt_for(f"public/default/{topic}", "work", MessageId(1, 0), "0")
+    receipt = Receipt(1, 0, 0).text(Subscription("", f"public/default/{topic}", "work"))
     async with gateway_for(server, topic) as gateway:
         for response in (await gateway.post(b"x"), await gateway.on_queue("ack", {"receipt": receipt})):
             assert refusal(response) == (503, "unavailable")

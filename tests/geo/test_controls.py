@@ -3,11 +3,12 @@
 import pytest
 
 from magnetar.client import NotPrimary, OrderRefused
-from magnetar.metadata.model.levels import FEATURE_LEVELS, NEWEST_LEVEL
+from magnetar.metadata.model.controls import NO_CONTROLS
 from testing.geo_admin import enable, paired, restore_backup, until
 from testing.geo_links import copied, publish
 from testing.geo_subscriptions import BILLING, acknowledge, fail_over, has_backlog, record_of, subscribe, switch
 from testing.geo_world import NAMESPACE, TOPIC
+from testing.older_servers import ignore_in_subscriptions
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("prompt_reports")]
 
@@ -66,8 +67,7 @@ async def test_after_a_failover_the_former_primary_takes_those_of_the_new_one(re
 
 async def test_a_standby_that_ignores_them_gets_acknowledgements_but_no_switch(regions, east, monkeypatch):
     with monkeypatch.context() as patch:
-        patch.setitem(FEATURE_LEVELS, "later", NEWEST_LEVEL + 1)
-        patch.setattr("magnetar.broker.geo.subscription_exchange.SUBSCRIPTION_CONTROLS", "later")
+        ignore_in_subscriptions(patch, controls=NO_CONTROLS)
         patch.setattr("magnetar.broker.geo.control.switching.CHECKS_MAX", 1)
         await east.subscriptions.limit(TOPIC, BILLING, rate=1000)
         await publish(regions.east, range(3))

@@ -9,7 +9,6 @@ import pytest
 
 from magnetar.client import InvalidArgument, MessageId, OrderRefused
 from magnetar.metadata.model.geo_records import GeoMode
-from magnetar.metadata.model.levels import FEATURE_LEVELS, IDENTITY, NEWEST_LEVEL
 from testing.broker_world import eventually
 from testing.geo_admin import call, enable, paired, refused
 from testing.geo_links import copied, drained, link_topic, messages, numbers, restart
@@ -29,6 +28,7 @@ from testing.geo_subscriptions import (
     switch,
 )
 from testing.geo_world import NAMESPACE, TOPIC, Regions, Site
+from testing.older_servers import copy_without_original_ids
 from testing.open_transaction import publish_aborted
 from testing.sparse_schedules import rewrite
 
@@ -94,9 +94,12 @@ async def test_a_stored_id_cancels_its_own_message_after_a_failover(linked: Regi
 
 
 @pytest.mark.parametrize("has_old_copies", [False, True])
-async def test_an_id_that_both_clusters_have_issued_cancels_nothing(regions: Regions, has_old_copies: bool) -> None:
+async def test_an_id_that_both_clusters_have_issued_cancels_nothing(
+    regions: Regions, has_old_copies: bool, monkeypatch
+) -> None:
     east, west = regions.east, regions.west
-    east.broker.geo._receiver._keeps_identity = lambda: not has_old_copies
+    if has_old_copies:
+        copy_without_original_ids(monkeypatch)
     assert await send(east, range(1)) == {0: (await send(west, range(1, 2)))[1]}
     [id], [same] = await schedule(east, 2), await schedule(west, 3)
     assert id == same
@@ -112,10 +115,11 @@ async def test_an_id_that_both_clusters_have_issued_cancels_nothing(regions: Reg
 
 @pytest.mark.parametrize("has_old_copies", [False, True])
 async def test_a_repeated_cancellation_spares_another_message_with_the_same_id(
-    regions: Regions, has_old_copies
+    regions: Regions, has_old_copies, monkeypatch
 ) -> None:
     east, west = regions.east, regions.west
-    east.broker.geo._receiver._keeps_identity = lambda: not has_old_copies
+    if has_old_copies:
+        copy_without_original_ids(monkeypatch)
     [id, unique], [same] = await schedule(east, 1, 2), await schedule(west, 3)
     assert id == same
     await enable(regions, merge=True)
@@ -131,9 +135,12 @@ async def test_a_repeated_cancellation_spares_another_message_with_the_same_id(
 
 
 @pytest.mark.parametrize("has_old_copies", [False, True])
-async def test_the_id_of_a_missing_message_spares_the_copy_at_its_offset(regions: Regions, has_old_copies) -> None:
+async def test_the_id_of_a_missing_message_spares_the_copy_at_its_offset(
+    regions: Regions, has_old_copies, monkeypatch
+) -> None:
     east, west = regions.east, regions.west
-    east.broker.geo._receiver._keeps_identity = lambda: not has_old_copies
+    if has_old_copies:
+        copy_without_original_ids(monkeypatch)
     [id], [same] = await schedule(east, 0), await schedule(west, 1)
     assert id == same
     await enable(regions, merge=True)
@@ -209,20 +216,6 @@ async def test_a_topic_from_an_archive_keeps_its_ids_and_is_never_doubled(linked
     assert await backlog(east) == [0, 2, 3, 5]
 
 
-async def test_copies_keep_the_released_format_below_the_feature_level(
-    regions: Regions, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setitem(FEATURE_LEVELS, IDENTITY, NEWEST_LEVEL + 1)
-    await restart(regions.west, crash=False)
-    await enable(regions)
-    await send(regions.east, range(1))
-    [scheduled] = await schedule(regions.east, 1)
-    await switch(regions.east)
-    [copy] = await messages(regions.west)
-    assert (copy.batch._header.epoch, copy.original_id) == (0, copy.id)
-    assert not await cancel(regions.west, scheduled)
-
-
 async def test_a_periodic_message_that_is_open_in_both_clusters_is_stored_once(
     regions: Regions, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -241,9 +234,9 @@ async def test_a_periodic_message_that_is_open_in_both_clusters_is_stored_once(
     assert [one.payload for one in await messages(regions.west)] == [b"east 1 ", b"west 2 "]
 
 
-async def test_a_waiting_copy_without_its_original_id_is_not_reported_as_absent(linked: Regions) -> None:
+async def test_a_waiting_copy_without_its_original_id_is_not_reported_as_absent(linked: Regions, monkeypatch) -> None:
     west = linked.west
-    west.broker.geo._receiver._keeps_identity = lambda: False
+    copy_without_original_ids(monkeypatch)
     [id] = await schedule(linked.east, 0)
     await switch(linked.east)
     with pytest.raises(OrderRefused, match="copy without its original id"):

@@ -15,8 +15,6 @@ from magnetar.client import EARLIEST, LATEST, Client, NotPrimary
 from magnetar.kafka.groups.mirror import GroupMirror
 from magnetar.kafka.protocol.apis import ApiKey
 from magnetar.kafka.protocol.errors import ErrorCode
-from magnetar.metadata.cluster import backup
-from magnetar.metadata.model.codec import encode_counter
 from magnetar.node.rpc import RpcError
 from testing.broker_world import PATIENCE_S, eventually
 from testing.geo_admin import add_peers, paired, restore_backup, until
@@ -616,25 +614,6 @@ async def test_a_restore_by_an_older_version_lowers_offsets_too(
     if not asks_first:
         await east.publish(*range(100, 106))
     assert await east.committed() == 2
-
-
-async def test_a_commit_at_an_older_coordinator_is_not_lowered(
-    regions: Regions, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    restored, level = backup.restored, regions.east.keyspace.level()
-
-    def at_level_7(*arguments: Any, **options: Any) -> tuple[str, bytes]:
-        key, value = restored(*arguments, **options)
-        return key, encode_counter(7) if key == level else value
-
-    with monkeypatch.context() as older:
-        older.setattr("magnetar.metadata.cluster.backup_task.restored", at_level_7)
-        older.setattr(backup, "with_restore", lambda *_: ())
-        older.setattr("magnetar.kafka.handlers.offsets.stamped", lambda _topic, _shard_id, offset: offset)
-        east = await restored_behind_its_group(regions.east)
-        await east.publish(*range(100, 106))
-        assert await east.commit(8) is ErrorCode.NONE
-    assert await east.committed() == 8
 
 
 @pytest.mark.parametrize("is_inherited", [False, True])

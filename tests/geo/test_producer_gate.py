@@ -10,9 +10,7 @@ from magnetar.client import EARLIEST, LATEST, NotPrimary
 from magnetar.metadata.model.geo_codec import encode_namespace, encode_peer
 from magnetar.metadata.model.geo_records import GeoMode, GeoPhase
 from magnetar.metadata.store import Put
-from magnetar.rpc.channel import open_channel
-from magnetar.v1 import common_pb2
-from testing.broker_world import Calls, ProduceClient, eventually
+from testing.broker_world import eventually
 from testing.geo_links import copied, link_topic, publish
 from testing.geo_subscriptions import BILLING, fail_over, subscribe
 from testing.geo_world import NAMESPACE, TOPIC, Regions, Site, two_regions
@@ -55,18 +53,6 @@ async def test_both_clusters_accept_producers_in_active_active_mode(regions: Reg
     for site in (regions.east, regions.west):
         async with (await site.client()).producer(TOPIC) as producer:
             assert (await producer.send(b"a")).offset == 0
-
-
-async def test_an_older_client_gets_an_error_that_it_does_not_retry(regions: Regions) -> None:
-    await regions.store_records()
-    async with open_channel(regions.west.broker.address) as channel:
-        calls = Calls(channel)
-        [shard] = (await calls.resolve(TOPIC)).shards
-        stream = ProduceClient(calls)
-        stream.features = ("elastic", "delivery", "kafka")
-        async with stream:
-            await stream.send_open(shard.shard_id, topic=TOPIC)
-            assert (await stream.error()).error.reason == common_pb2.ERROR_REASON_REFUSED
 
 
 async def test_an_open_producer_waits_during_a_switch_and_continues_if_it_is_undone(regions: Regions) -> None:

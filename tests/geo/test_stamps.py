@@ -20,8 +20,8 @@ from testing.memory_store import MemoryStore
 PEER = "peer"
 
 
-def broker_of(store: MetadataStore, *, is_enabled: bool = True) -> Stamps:
-    return Stamps(store, Keyspace("test"), lambda: is_enabled, lambda _: asyncio.sleep(0))
+def broker_of(store: MetadataStore) -> Stamps:
+    return Stamps(store, Keyspace("test"), lambda _: asyncio.sleep(0))
 
 
 async def is_accepted(broker: Stamps, peer: Stamps) -> bool:
@@ -76,12 +76,6 @@ async def test_concurrent_calls_share_their_stamps() -> None:
     before = (await brokers[0].issue(PEER)).count
     stamps = await asyncio.gather(*(broker.issue(PEER) for broker in brokers * 20))
     assert all(before < stamp.count < 10 for stamp in stamps)
-
-
-async def test_nothing_is_stored_below_the_feature_level() -> None:
-    old = broker_of(store := MemoryStore(), is_enabled=False)
-    await old.receive(PEER, await broker_of(MemoryStore()).issue(PEER))
-    assert (await old.to_offer(PEER), await old.issue(PEER), (await store.range("/")).items) == (None, None, ())
 
 
 def test_the_stored_bytes_do_not_change() -> None:

@@ -9,15 +9,12 @@ import pytest
 from magnetar.client import EARLIEST, LATEST, NotPrimary, OrderRefused, SubscriptionNotFound
 from magnetar.managed_log.appender import PendingBatch, TaggedBatch
 from magnetar.metadata.model.geo_records import GeoMode, GeoPhase
-from magnetar.metadata.model.levels import FEATURE_LEVELS, NEWEST_LEVEL
 from magnetar.metadata.model.records import Anchor, Policy, RetentionPolicy, SubscriptionType
 from magnetar.node.rpc import RpcError, unavailable
-from magnetar.rpc.channel import open_channel
 from magnetar.shard.shard import ServedShard
-from magnetar.v1 import common_pb2, geo_pb2, metadata_pb2
+from magnetar.v1 import common_pb2, geo_pb2
 from testing import geo_admin
-from testing.broker_world import Calls, eventually, sampled
-from testing.consume_world import ConsumeClient
+from testing.broker_world import eventually, sampled
 from testing.geo_admin import until
 from testing.geo_links import copied, link_topic, open_shards, pair, publish
 from testing.geo_subscriptions import (
@@ -133,8 +130,7 @@ async def test_a_subscription_is_unprotected_while_the_standby_cannot_replace_it
     await link_topic(regions)
     await subscribe(regions.east, where={"type": "paid"})
     with monkeypatch.context() as patch:
-        patch.setitem(FEATURE_LEVELS, "later", NEWEST_LEVEL + 1)
-        patch.setattr("magnetar.broker.geo.subscription_exchange.FILTER_CHANGES", "later")
+        patch.setattr("magnetar.broker.geo.subscription_plan._with_filters_of", lambda record, _theirs: record)
         await (await regions.east.client()).admin.subscriptions.set_filter(TOPIC, BILLING, None)
         await regions.east.broker.geo.subscriptions.sync(TOPIC)
         assert await unprotected(regions.east) == [BILLING]
@@ -539,23 +535,6 @@ async def test_consumers_keep_their_keys_when_a_switch_is_undone(regions: Region
         await east.store_record(replace(east.record(), phase=GeoPhase.ACTIVE))
         subscription = await shard.subscription(BILLING, SubscriptionType.QUEUE, Anchor.LATEST, create=False)
         assert len(subscription._grace._expected) == 1
-
-
-async def test_an_older_client_is_refused_with_a_reason_that_it_knows(regions: Regions) -> None:
-    await link_topic(regions)
-    await subscribe(regions.east)
-    [shard] = open_shards(regions.west)
-    async with open_channel(regions.west.broker.address) as channel:
-        stream = ConsumeClient(Calls(channel))
-        stream.features = ()
-        async with stream:
-            kind = metadata_pb2.SUBSCRIPTION_TYPE_STREAM
-            await stream.send(
-                open=[{"handle": 1, "topic": TOPIC, "shard_id": shard.shard_id, "subscription": BILLING, "type": kind}]
-            )
-            [failed] = (await stream.receive()).errors
-    assert failed.error.reason == common_pb2.ERROR_REASON_REFUSED
-    assert "this cluster is the standby" in failed.error.message
 
 
 @pytest.mark.usefixtures("separate_policies")

@@ -1,44 +1,15 @@
 """Native consumers of topics in which Kafka clients publish."""
 
+from array import array
 from contextlib import suppress
 
 import pytest
 
 from magnetar.catalog.partitions import Partitions
 from magnetar.client import EARLIEST, DeadLetter, MagnetarError, connect
-from magnetar.metadata.cluster.feature_level import raise_level
-from magnetar.metadata.model.codec import encode_counter
-from magnetar.metadata.model.levels import KAFKA_KEY_SLOTS, NEWEST_LEVEL
-from magnetar.metadata.store import Put
-from magnetar.v1 import common_pb2
-from testing.broker_world import KEYSPACE, TOPIC, batch, eventually
-from testing.consume_world import QUEUE, STREAM, ConsumeClient
-from testing.kafka_log import partition_at
+from testing.broker_world import TOPIC
 from testing.kafka_reader import KafkaReader
 from testing.record_batches import KafkaRecord, record_batch
-
-
-@pytest.mark.parametrize("kind", [STREAM, QUEUE, None], ids=["stream", "queue", "reader"])
-async def test_a_client_that_cannot_read_them_gets_what_is_before_and_the_reason(broker, calls, produce, kind):
-    await broker.topics.create(TOPIC, 1, Partitions())
-    shard = (await partition_at(broker)).shard_id
-    older = ConsumeClient(calls)
-    older.features = ("elastic", "delivery")
-    async with produce() as native, older, ConsumeClient(calls) as newer:
-        await native.open(shard)
-        await native.publish(batch(0))
-        await native.responses(1)
-        await (older.open_reader(shard) if kind is None else older.open(shard, kind=kind))
-        assert await older.offsets(1, batch_size=1) == [0]
-        await KafkaReader(broker).publish(record_batch([b"a"]))
-        await native.publish(batch(1, 0))
-        await native.responses(1)
-        error = (await older.error()).error
-        assert error.reason == common_pb2.ERROR_REASON_UNSUPPORTED_VERSION
-        assert "upgrade it" in error.message
-        assert older.deliveries == []
-        await (newer.open_reader(shard) if kind is None else newer.open(shard, kind=kind))
-        assert sorted(await newer.offsets(3, batch_size=1)) == [0, 1, 2]
 
 
 def ordered_queue(native, **options):
@@ -66,23 +37,22 @@ async def test_a_queue_in_key_order_shares_out_the_keys_of_any_partition(broker,
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("moves", [False, True], ids=["same owner", "new owner"])
-async def test_a_key_that_was_delayed_before_an_upgrade_is_not_overtaken(cluster, moves):
-    await cluster.store.txn([], [Put(KEYSPACE.level(), encode_counter(8))])
+async def test_a_key_that_was_delayed_before_an_upgrade_is_not_overtaken(cluster, monkeypatch):
+    def slots_of_header(_data, header, *_):
+        return array("H", [header.min_slot]) * header.count
+
+    monkeypatch.setattr("magnetar.shard.dispatch.key_ordered.slots_of_records", slots_of_header)
     broker = await cluster.start_broker(kafka_listen="127.0.0.1:0")
     await broker.topics.create(TOPIC, 1, Partitions())
     await KafkaReader(broker).publish(record_batch([KafkaRecord(b"first", b"a")]))
     async with connect(broker.address) as client, ordered_queue(client) as consumer:
         await consumer.nack(await consumer.receive(), delay=3_600)
-    await raise_level(cluster.store, KEYSPACE, NEWEST_LEVEL)
-    await eventually(lambda: KAFKA_KEY_SLOTS in broker.features)
+    monkeypatch.undo()
     await KafkaReader(broker).publish(record_batch([KafkaRecord(b"second", b"a"), KafkaRecord(b"other", b"b")]))
-    if moves:
-        await broker.stop()
-        broker = await cluster.start_broker()
+    await broker.stop()
+    broker = await cluster.start_broker()
     async with connect(broker.address) as client, ordered_queue(client) as consumer:
-        if moves:
-            assert (await consumer.receive()).payload == b"other"
+        assert (await consumer.receive()).payload == b"other"
         assert await until_silent(consumer) == []
 
 

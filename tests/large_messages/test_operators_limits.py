@@ -10,10 +10,8 @@ from confluent_kafka.admin import AdminClient, NewTopic
 from magnetar.broker_api import turns as rules
 from magnetar.broker_api.turns import TURN_BYTES_MAX, Turn
 from magnetar.client import ClusterUnavailable, DeadLetter, InvalidArgument, MessageTooLarge, OrderRefused, connect
-from magnetar.metadata.model.codec import encode_counter
-from magnetar.metadata.store import Put
 from testing.broker_fixtures import cluster
-from testing.broker_world import KEYSPACE, PATIENCE_S, TOPIC, eventually
+from testing.broker_world import PATIENCE_S, TOPIC, eventually
 from testing.large_messages import send, stored, sums
 from testing.shared_broker import shared
 
@@ -110,9 +108,6 @@ async def test_a_ceiling_that_would_have_no_effect_is_refused(world):
         await world.admin.limits.namespace(NAMESPACE, max_message_bytes="1MiB")
     with pytest.raises(InvalidArgument, match="only a namespace"):
         await world.admin.limits.principal("token:a", max_message_bytes="8MiB")
-    await world.store.txn([], [Put(KEYSPACE.level(), encode_counter(11))])
-    with pytest.raises(OrderRefused, match="--raise"):
-        await world.admin.limits.namespace(NAMESPACE, max_message_bytes="8MiB")
 
 
 async def test_a_policy_cannot_be_raised_above_the_ceiling(world):

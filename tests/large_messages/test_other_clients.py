@@ -14,13 +14,11 @@ from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, C
 from kombu import Connection
 
 from magnetar.api.v1 import gateway_pb2 as pb
-from magnetar.client import EARLIEST, MessageTooLarge, OrderRefused, connect
-from magnetar.metadata.model.codec import encode_counter
-from magnetar.metadata.store import Put
+from magnetar.client import EARLIEST, MessageTooLarge
 from magnetar.pipelines import Pipeline
 from magnetar.pipelines._runtime.runner import PipelineRun
 from magnetar.pipelines._state.changelog import is_running
-from testing.broker_world import KEYSPACE, PATIENCE_S, TOPIC, Cluster, eventually
+from testing.broker_world import PATIENCE_S, TOPIC, eventually
 from testing.gateway_world import gateway_for, refusal
 from testing.geo_admin import until
 from testing.large_messages import send, stored, sums, until_limit
@@ -147,19 +145,3 @@ async def test_a_line_from_the_command_line_reaches_a_pipeline_and_its_dead_lett
     assert await stored(world.client, "orders.p.dead") == sums(rows[1])
     async with world.client.reader("out") as reader:
         assert json.loads((await reader.receive(PATIENCE_S)).payload) == {"n": 1, "size": limit - 1000}
-
-
-async def test_below_the_feature_level_the_policy_is_refused_and_kafkas_setting_has_no_effect(tmp_path):
-    async with Cluster(tmp_path) as cluster:
-        for number in range(3):
-            await cluster.start_bookie(f"bookie{number}")
-        await cluster.store.txn([], [Put(KEYSPACE.level(), encode_counter(10))])
-        broker = await cluster.start_broker(kafka_listen="127.0.0.1:0")
-        admin = AdminClient({"bootstrap.servers": f"127.0.0.1:{broker.protocols[0].port}"})
-        await asyncio.to_thread(
-            admin.create_topics([NewTopic("k", 1, config={"max.message.bytes": "20000000"})])["k"].result
-        )
-        async with connect(broker.address) as client:
-            with pytest.raises(OrderRefused, match="max_message_bytes cannot be set"):
-                await client.admin.topics.policy("k", max_message_bytes="16MiB")
-        assert not (await broker.topics.get("public/default/k")).policy.keeping.max_message_bytes

@@ -4,15 +4,15 @@ import asyncio
 
 import pytest
 
-from magnetar.broker.geo.control import peers
 from magnetar.client import OrderRefused
-from magnetar.metadata.model.levels import LARGE_MESSAGES
+from magnetar.shard.geo.peer import PeerConnection
 from testing import geo_world
 from testing.broker_world import TOPIC, eventually
 from testing.geo_admin import enable, paired
 from testing.geo_links import drained, statuses
 from testing.large_messages import send, set_limit, stored, sums, until_limit
 from testing.merge_world import aged_cluster
+from testing.older_servers import change_responses
 from testing.tier_world import tiered_cluster
 
 pytestmark = pytest.mark.slow
@@ -66,12 +66,9 @@ async def test_segments_are_merged_around_a_large_message(tmp_path, limit, paylo
 
 
 async def test_a_peer_gets_a_large_message_once_it_can_store_it(tmp_path, limit, payload, monkeypatch):
-    topic, original, missing = geo_world.TOPIC, peers.feature_blocker, {LARGE_MESSAGES}
-
-    async def blocker(store, keyspace, feature):
-        return "the level is too low" if feature in missing else await original(store, keyspace, feature)
-
-    monkeypatch.setattr(peers, "feature_blocker", blocker)
+    topic, older = geo_world.TOPIC, pytest.MonkeyPatch()
+    monkeypatch.setattr(PeerConnection, "call", PeerConnection.call)  # Restores it if the test fails.
+    change_responses(older, "GreetPeer", takes_large_messages=False)
     monkeypatch.setattr("magnetar.shard.geo.link_task.RETRY_S_MAX", 0.2)
     async with geo_world.two_regions(tmp_path) as regions:
         east, west = await asyncio.gather(regions.east.client(), regions.west.client())
@@ -84,7 +81,7 @@ async def test_a_peer_gets_a_large_message_once_it_can_store_it(tmp_path, limit,
         await send(east, payload, b"after", topic=topic)
         await eventually(lambda: any("cannot store large" in one.problem for one in statuses(regions.east)))
         assert await stored(west, topic) == []
-        missing.clear()
+        older.undo()
         await drained(regions.east)
         assert await stored(west, topic) == sums(payload, b"after")
         assert (await west.admin.topics.policy(topic)).max_message_bytes == limit

@@ -226,7 +226,7 @@ async def test_a_stopping_broker_stores_what_it_has_deferred(cluster, broker, cl
     assert durable.result() is None
 
 
-async def test_a_released_client_never_defers(broker, client, monkeypatch):
+async def test_an_acknowledgement_without_the_flag_is_not_deferred(broker, client, monkeypatch):
     next_frame = ConsumeStream._next_frame
 
     def without_the_flag(stream):

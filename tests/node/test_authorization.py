@@ -50,7 +50,7 @@ class Handlers:
         return broker_pb2.ResolveResponse(brokers=[context.caller.principal]).SerializeToString()
 
     async def watch(self, request: bytes, stream: ServerStream) -> None:
-        await stream.write(broker_pb2.WatchLayoutResponse(brokers=[stream.caller.principal]).SerializeToString())
+        await stream.write(broker_pb2.FollowLayoutsResponse(brokers=[stream.caller.principal]).SerializeToString())
 
     async def produce(self, stream: ServerStream) -> None:
         stream.check(Rule.PRODUCE, Resource("x/y/z"))
@@ -66,9 +66,9 @@ class Handlers:
 @asynccontextmanager
 async def served(authorizer: Authorizer | None, port_kind: PortKind = PortKind.PLAIN) -> AsyncIterator[int]:
     handlers = Handlers()
-    methods = {"Resolve": handlers.resolve, "WatchLayout": handlers.watch, "Produce": handlers.produce}
+    methods = {"Resolve": handlers.resolve, "WatchTopics": handlers.watch, "Produce": handlers.produce}
     methods["Consume"] = handlers.consume
-    rules = {"Resolve": Rule.TOPIC, "WatchLayout": Rule.BROKERS, "Produce": Rule.PRODUCE}
+    rules = {"Resolve": Rule.TOPIC, "WatchTopics": Rule.BROKERS, "Produce": Rule.PRODUCE}
     rules["Consume"] = Rule.CONSUME
     # Without probes the window of a call stays at 64 KiB.
     options = {"grpc.http2.bdp_probe": 0}
@@ -102,8 +102,8 @@ def topic(name: str) -> bytes:
 async def test_a_handler_gets_the_caller(channel: grpc.aio.Channel) -> None:
     response = await channel.unary_unary(RESOLVE)(topic("a/b/c"), metadata=TOKEN)
     assert broker_pb2.ResolveResponse.FromString(response).brokers == ["user:ann"]
-    watch = channel.unary_stream("/magnetar.v1.BrokerService/WatchLayout")(b"", metadata=TOKEN)
-    assert broker_pb2.WatchLayoutResponse.FromString(await watch.read()).brokers == ["user:ann"]
+    watch = channel.unary_stream("/magnetar.v1.BrokerService/WatchTopics")(b"", metadata=TOKEN)
+    assert broker_pb2.FollowLayoutsResponse.FromString(await watch.read()).brokers == ["user:ann"]
 
 
 async def test_without_a_gate_every_caller_may_do_everything() -> None:
@@ -223,7 +223,7 @@ async def test_a_connection_without_calls_is_closed_at_the_port_for_clients(monk
 async def test_calls_between_servers_do_not_exist_at_the_port_for_clients() -> None:
     async with served(None, PortKind.CLIENTS) as port, grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
         assert await channel.unary_unary(RESOLVE)(topic("a/b/c"))
-        watch = channel.unary_stream("/magnetar.v1.BrokerService/WatchLayout")(b"")
+        watch = channel.unary_stream("/magnetar.v1.BrokerService/WatchTopics")(b"")
         assert await watch.code() is grpc.StatusCode.UNIMPLEMENTED
 
 

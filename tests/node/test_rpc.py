@@ -43,8 +43,8 @@ async def register(request: bytes, context: grpc.aio.ServicerContext) -> bytes:
 
 
 async def watch(request: bytes, stream: ServerStream) -> None:
-    parse(broker_pb2.WatchLayoutRequest, request)
-    await stream.write(broker_pb2.WatchLayoutResponse().SerializeToString())
+    parse(broker_pb2.WatchTopicsRequest, request)
+    await stream.write(broker_pb2.FollowLayoutsResponse().SerializeToString())
 
 
 async def echo(stream: ServerStream) -> None:
@@ -57,7 +57,7 @@ async def echo(stream: ServerStream) -> None:
 async def server() -> AsyncIterator[RunningServer]:
     service = Service(
         DESCRIPTOR,
-        {"Resolve": resolve, "RegisterProducer": register, "WatchLayout": watch, "Produce": echo, "Consume": echo},
+        {"Resolve": resolve, "RegisterProducer": register, "WatchTopics": watch, "Produce": echo, "Consume": echo},
         dict.fromkeys((method.name for method in DESCRIPTOR.methods), Rule.ANYONE),
     )
     running = await serve([service], "127.0.0.1:0")
@@ -129,7 +129,7 @@ async def test_a_stream_that_sends_junk_gets_an_error_frame(channel: grpc.aio.Ch
 
 
 async def test_a_stream_without_error_frames_is_aborted_with_metadata(channel: grpc.aio.Channel) -> None:
-    call = channel.unary_stream("/magnetar.v1.BrokerService/WatchLayout")(b"\xff")
+    call = channel.unary_stream("/magnetar.v1.BrokerService/WatchTopics")(b"\xff")
     with pytest.raises(grpc.aio.AioRpcError) as caught:
         await call.read()
     assert caught.value.code() is grpc.StatusCode.INVALID_ARGUMENT

@@ -7,11 +7,8 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from magnetar.client import EARLIEST, MagnetarError
-from magnetar.metadata.model.codec import encode_counter
-from magnetar.metadata.store import Put
 from magnetar.pulsar.protocol.names import parse_name
 from magnetar.wire.names import TopicName, escaped, is_name, is_plain_name
-from testing.pulsar import Refused
 
 PREFIX = "persistent://public/default/"
 SPRING = "org.springframework.Pulsar.PulsarListenerEndpointContainer#0"
@@ -46,19 +43,6 @@ async def test_native_clients_use_the_escaped_names(raw, native):
     assert (found.subscription, found.backlog_messages) == (SPRING.replace("#", "%23"), 1)
     async with native.reader(topic, start=EARLIEST) as reader:
         assert (await reader.receive()).payload == b"x"
-
-
-async def test_nothing_that_an_older_broker_cannot_read_is_stored_at_its_level(cluster, dial):
-    await cluster.store.txn([], [Put(cluster.keyspace.level(), encode_counter(9))])
-    raw = await dial(await cluster.start_broker(pulsar_listen="127.0.0.1:0"))
-    await raw.producer("t")
-    for request in (
-        raw.producer("a:b", 1),
-        raw.ask("subscribe", topic="t", subscription=SPRING),
-        raw.publish(b"x", chunk_count=2),
-    ):
-        with pytest.raises(Refused, match="cluster level --raise"):
-            await request
 
 
 async def test_a_watch_reports_new_partitions_and_deleted_topics(raw, native, broker):

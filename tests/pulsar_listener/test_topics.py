@@ -7,9 +7,7 @@ import pytest
 from magnetar.broker.health.checks import without_pulsar_port
 from magnetar.catalog.partitions import partition_shards
 from magnetar.client import MagnetarError
-from magnetar.metadata.model.codec import encode_counter
 from magnetar.metadata.model.records import BrokerRegistration
-from magnetar.metadata.store import Put
 from magnetar.pulsar.protocol.errors import ErrorCode, Refusal
 from magnetar.pulsar.protocol.names import Name, parse_name
 from magnetar.pulsar.topics import Topics
@@ -96,15 +94,6 @@ async def test_unsupported_requests_are_refused_without_closing_the_connection(r
             await raw.ask(kind, **fields)
         assert refused.value.code == ErrorCode.NOT_ALLOWED
     assert registry.get_sample_value("magnetar_pulsar_refusals_total", {"command": "open_producer"}) == 2
-
-
-async def test_nothing_is_stored_below_the_feature_level(cluster, dial):
-    await cluster.store.txn([], [Put(cluster.keyspace.level(), encode_counter(8))])
-    raw = await dial(broker := await cluster.start_broker(pulsar_listen="127.0.0.1:0"))
-    for kind in "count_partitions", "open_producer":
-        with pytest.raises(Refused, match="cluster level --raise"):
-            await raw.ask(kind, topic=TOPIC)
-    assert await broker.topics.find(TOPIC) is None
 
 
 @pytest.mark.parametrize("name", ["x" * 1001, "x-partition-1-partition-2"], ids=["long", "nested"])

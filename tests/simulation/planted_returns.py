@@ -25,10 +25,10 @@ def delays_lost_at_a_takeover() -> None:
 
 
 def redelivery_before_the_count_is_stored() -> None:
-    redeliver = Redeliveries.redeliver
-
-    def planted(self: Redeliveries, change: Any, *, to_store: bool) -> None:
-        redeliver(self, change, to_store=False)
+    def planted(self: Redeliveries, change: Any) -> None:
+        self.apply(change)
+        if not change.due_us:
+            self._delay(change)
 
     Redeliveries.redeliver = planted  # type: ignore[method-assign]
 

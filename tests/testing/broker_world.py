@@ -3,7 +3,7 @@
 import asyncio
 import time
 from array import array
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self, TypeVar
@@ -14,8 +14,8 @@ import pytest
 from google.protobuf.message import Message
 from prometheus_client import CollectorRegistry
 
+from magnetar.client._transport.connection import FEATURES
 from magnetar.ledger.transport.bookie_directory import BookieDirectory
-from magnetar.metadata.model.levels import FEATURES
 from magnetar.node.authorization import Authorizer
 from magnetar.node.settings import BrokerSettings
 from magnetar.rpc.channel import error_of
@@ -176,9 +176,7 @@ class Calls:
 
 
 class Stream:
-    """A Produce or Consume stream, greeted when entered. `features`: what its client knows beyond the first release."""
-
-    features: Sequence[str] = FEATURES
+    """A Produce or Consume stream, greeted when entered."""
 
     def __init__(self, calls: Calls, method: str, request: type[Message], response: type[Any]) -> None:
         self._call = calls.channel.stream_stream(f"/magnetar.v1.BrokerService/{method}")()
@@ -186,7 +184,7 @@ class Stream:
         self._response = response
 
     async def __aenter__(self) -> Self:
-        await self.send(hello=common_pb2.Hello(protocol_min=2, protocol_max=2, name="test", features=self.features))
+        await self.send(hello=common_pb2.Hello(protocol_min=2, protocol_max=2, name="test", features=FEATURES))
         self.hello: common_pb2.HelloReply = (await self.receive()).hello
         assert self.hello.protocol == 2
         return self

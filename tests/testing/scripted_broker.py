@@ -185,7 +185,6 @@ class ScriptedCluster:
         self.resolves = 0
         self.consumer_opens: list[broker_pb2.OpenSubscription] = []
         self.consumer_closings: list[broker_pb2.CloseConsumer] = []
-        self.features: list[str] = []
         self.on_nack: Callable[[], Fate] = lambda: Fate.STORE
         self.nacks: list[broker_pb2.Nack] = []
         """All of them. Delays are not kept."""
@@ -346,7 +345,7 @@ class ScriptedBroker:
         handlers["Produce"] = grpc.stream_stream_rpc_method_handler(self._produce)
         handlers["Consume"] = grpc.stream_stream_rpc_method_handler(self._consume)
         if self.cluster.pushes:
-            handlers["WatchLayout"] = grpc.unary_stream_rpc_method_handler(self._watch_layout)
+            handlers["FollowLayouts"] = grpc.stream_stream_rpc_method_handler(self._follow_layouts)
         calls = {
             "ListTopics": self._list_topics,
             "CreateTopic": self._create_topic,
@@ -405,19 +404,28 @@ class ScriptedBroker:
         brokers = [broker.address for broker in self.cluster.brokers]
         return broker_pb2.ResolveResponse(layout=layout, brokers=brokers).SerializeToString()
 
-    async def _watch_layout(self, data: bytes, context: Any) -> None:
-        request = broker_pb2.WatchLayoutRequest.FromString(data)
+    async def _follow_layouts(self, _: Any, context: Any) -> None:
+        """Pushes each added topic's layout, and later those that `push` names."""
         await self.answering.wait()
         watch: asyncio.Queue[broker_pb2.Layout] = asyncio.Queue()
-        watch.put_nowait(self.cluster.topics[request.topic].layout())
-        self.watches.append(watch)
-        self.cluster.changed.set()
+
+        async def write() -> None:
+            while layout := await watch.get():
+                brokers = [broker.address for broker in self.cluster.brokers]
+                response = broker_pb2.FollowLayoutsResponse(layouts=[layout], brokers=brokers, address=self.address)
+                await context.write(response.SerializeToString())
+
+        writer = asyncio.create_task(write())
         try:
-            while True:
-                layout = await watch.get()
-                await context.write(broker_pb2.WatchLayoutResponse(layout=layout).SerializeToString())
+            while (data := await context.read()) is not grpc.aio.EOF:
+                for topic in broker_pb2.FollowLayoutsRequest.FromString(data).add:
+                    watch.put_nowait(self.cluster.topics[topic].layout())
+                if watch not in self.watches:
+                    self.watches.append(watch)
+                self.cluster.changed.set()
         finally:
-            self.watches.remove(watch)
+            writer.cancel()
+            self.watches[:] = [one for one in self.watches if one is not watch]
             self.cluster.changed.set()
 
     async def _register(self, data: bytes, context: Any) -> bytes:
@@ -513,9 +521,7 @@ class ScriptedBroker:
                 if request.HasField("hello"):
                     assert request.hello.protocol_min == request.hello.protocol_max == 2
                     stream.send(
-                        response(
-                            hello=common_pb2.HelloReply(protocol=1, node_id="scripted", features=self.cluster.features)
-                        )
+                        response(hello=common_pb2.HelloReply(protocol=1, node_id="scripted", grants_turns=True))
                     )
                 else:
                     handle(stream, request)

@@ -12,12 +12,9 @@ from prometheus_client import CollectorRegistry
 from magnetar.client import KafkaAcl, connect
 from magnetar.http_api.schemas import SchemaRest
 from magnetar.kafka.protocol.apis import ApiKey
-from magnetar.metadata.model.codec import encode_counter
-from magnetar.metadata.store import Put
 from magnetar.node.certificates import new_authority
 from magnetar.node.telemetry import HttpServer
 from magnetar.node.tls import ServerCertificate
-from testing.broker_world import KEYSPACE
 from testing.certificate_files import write_certificate
 from testing.kafka_acls import AclClient
 from testing.pulsar import RawClient, address_of
@@ -53,9 +50,6 @@ class SharedBroker(AsyncExitStack):
         ports = {"tls_listen": ANY_PORT, "kafka_listen": ANY_PORT, "pulsar_listen": ANY_PORT}
         settings = ports | {"tls_dir": "tls", "audit_file": str(self.folder / "audit.log")} | settings
         return await self.cluster.start_broker(name, encrypted=self.certificate, **settings)
-
-    async def set_level(self, level):
-        await self.cluster.store.txn([], [Put(KEYSPACE.level(), encode_counter(level))])
 
     async def token(self, name):
         return (await self.admin.access.tokens.create(name, expires=timedelta(hours=1))).secret

@@ -89,7 +89,6 @@ from magnetar.client._core.throttles import AUTO, BOOKIE_THROTTLE_DEFAULT, Throt
 from magnetar.client._schema.registry import Schemas
 from magnetar.client._transport.admin_calls import AdminCalls
 from magnetar.client._transport.bootstrap import Brokers
-from magnetar.client._transport.features import FILTER_CHANGES, check_feature, check_filters
 from magnetar.client.errors import InvalidArgument, MagnetarError, OrderRefused
 from magnetar.client.message import from_microseconds, readable_key, to_microseconds
 from magnetar.client.message_id import MessageId
@@ -516,8 +515,6 @@ class Subscriptions(GroupOffsetCalls, ControlCalls):
             local=is_local,
             where=filter_to_messages(checked_filter(where)),
         )
-        if request.where:
-            await check_filters(self._brokers())
         await self._call("CreateSubscription", request, admin_pb2.CreateSubscriptionResponse)
 
     async def list(self, topic: str, *, open_only: bool = False) -> builtins.list[SubscriptionSummary]:
@@ -733,7 +730,7 @@ class Subscriptions(GroupOffsetCalls, ControlCalls):
             The filter that the subscription had, or None if it had none.
 
         Raises:
-            OrderRefused: The filter needs `allow_drop`, or the cluster's feature level is too low.
+            OrderRefused: The filter needs `allow_drop`.
             NotPrimary: The subscription is replicated, and this cluster is the standby.
         """
         request = admin_pb2.SetFilterRequest(
@@ -743,7 +740,6 @@ class Subscriptions(GroupOffsetCalls, ControlCalls):
             allow_drop=allow_drop,
             dry_run=dry_run,
         )
-        await check_feature(self._brokers(), FILTER_CHANGES, "filters cannot be replaced")
         return where_of((await self._call("SetFilter", request, admin_pb2.SetFilterResponse)).before)
 
     async def delete(self, topic: str, subscription: str, *, dry_run: bool = False) -> SubscriptionDeletion:
@@ -959,7 +955,7 @@ class BookieServers(AdminCalls):
             dry_run: If true, nothing is changed.
 
         Raises:
-            OrderRefused: There is no such bookie, or the cluster's feature level is below 12.
+            OrderRefused: There is no such bookie.
         """
         return (await self._cordon([bookie], dry_run))[0]
 
@@ -1012,7 +1008,7 @@ class BookieServers(AdminCalls):
 
         Raises:
             InvalidArgument: The duration is invalid.
-            OrderRefused: The bookie is unknown, or the cluster's feature level is too low.
+            OrderRefused: The bookie is unknown.
         """
         seconds = _period("duration", duration)
         request = repair_pb2.SetMaintenanceRequest(bookie_id=bookie, duration_s=seconds, dry_run=dry_run)
@@ -1130,8 +1126,6 @@ class Cluster(PolicyCalls):
             disk_share: The fraction of each disk that the deleted data may fill, up to 0.5.
             dry_run: If true, nothing is changed.
 
-        Raises:
-            OrderRefused: The cluster's feature level is too low for a change.
         """
         if disk_share is not None and type(disk_share) not in (int, float):
             raise InvalidArgument(f"disk_share must be a number, such as 0.1 (disk_share=`{disk_share!r:.40}`)")

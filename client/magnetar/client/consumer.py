@@ -42,7 +42,6 @@ from magnetar.client._fetcher.stream_member import stream_member
 from magnetar.client._fetcher.subscription_fetcher import SubscriptionFetcher, nothing_to_do
 from magnetar.client._producer.receipts import Acknowledgement, EndOf
 from magnetar.client._transport.connection import ConsumeStream, ProduceStream
-from magnetar.client._transport.features import check_filters
 from magnetar.client._transport.lookup import Layout
 from magnetar.client._transport.reconnect import LinkContext
 from magnetar.client.errors import (
@@ -121,8 +120,6 @@ class Receiver(OnlyAsync, Generic[ValueT_co]):  # noqa: UP046
         """
         self._lifetime.begin()
         try:
-            if self._core.check_support is not None:
-                await self._core.check_support()
             await self._core.open(self._check_layout)
         except BaseException:
             self._lifetime.end()
@@ -406,7 +403,6 @@ class Consumer(Receiver[ValueT_co]):
 
         Raises:
             InvalidArgument: The duration is not positive.
-            OrderRefused: The cluster's feature level is too low.
         """
         duration_ms = pause_ms_of(duration)
         self._core.check_usable(outages=False)
@@ -614,7 +610,6 @@ class QueueConsumer(Consumer[ValueT_co]):
 
         Raises:
             InvalidArgument: An argument is invalid.
-            OrderRefused: The cluster's feature level does not allow delays yet.
         """
         delay_s = None if delay is None else delay_in_s(delay)
         if self._core.failure is not None or self._lifetime.over is not None or get_ident() != self._time_slice.thread:
@@ -646,7 +641,6 @@ class QueueConsumer(Consumer[ValueT_co]):
 
         Raises:
             InvalidArgument: An argument is invalid.
-            OrderRefused: The cluster's feature level does not allow delays yet.
         """
         delay_s = delay_in_s(delay)
         self._core.check_usable(outages=False)
@@ -763,12 +757,6 @@ def topic_consumer_of(receiver: Receiver) -> TopicConsumer:
     return topic_consumer
 
 
-def _set_filter(core: ConsumerCore, cluster: LinkContext[ConsumeStream], where: Where | None) -> None:
-    core.where = checked_filter(where)
-    if core.where:
-        core.check_support = partial(check_filters, cluster.brokers)
-
-
 def stream_consumer(
     cluster: LinkContext[ConsumeStream],
     lifetime: Lifetime,
@@ -793,7 +781,7 @@ def stream_consumer(
         subscription=checked_name("subscription", subscription),
         on_shards=on_shards,
     )
-    _set_filter(core, cluster, where)
+    core.where = checked_filter(where)
     return StreamConsumer(lifetime, core, cluster.timeout_s, start)
 
 
@@ -852,7 +840,7 @@ def queue_consumer(
     )
     if not adapts:
         core.bursts.messages_max = min(core.bursts.messages_max, prefetch // 4)
-    _set_filter(core, cluster, where)
+    core.where = checked_filter(where)
     return QueueConsumer(lifetime, core, cluster.timeout_s, start)
 
 

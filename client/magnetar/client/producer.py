@@ -64,7 +64,6 @@ from magnetar.client._producer.validation import (
     too_large,
 )
 from magnetar.client._transport.connection import ProduceStream
-from magnetar.client._transport.features import COMPACTION, FeatureCheck
 from magnetar.client._transport.reconnect import LinkContext
 from magnetar.client.errors import (
     InvalidArgument,
@@ -183,7 +182,6 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):  # noqa: UP046
         self._lifetime, self._time_slice = lifetime, lifetime.time_slice
         self._timeout_s, self._brokers = cluster.timeout_s, cluster.brokers
         self._is_exclusive = access == "exclusive"
-        self._deletions = FeatureCheck(cluster.brokers, COMPACTION, "keys cannot be deleted")
         self._router = Router(
             cluster,
             lifetime,
@@ -418,8 +416,6 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):  # noqa: UP046
             due = self._due_time(key, deliver_at, deliver_after)
             if self._is_for_schedule(due, sequence, idempotency_key):
                 return await self._schedule(payload, key, properties, event_time, sequence, idempotency_key, due)
-        if self._deletions.waiting and cast("object", payload) is not TOMBSTONE:
-            await self._deletions.wait()  # Otherwise an earlier `delete` could delete this message.
         if sequence is not None and self._numbering is None and self._router.has_counted():
             await self._router.drain()  # See `_lowest_sequence`.
         had_failure = bool(self._router.failed)
@@ -525,10 +521,7 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):  # noqa: UP046
     ) -> MessageId:
         """Sends a tombstone, which deletes the key from a compacted topic, and waits until it is durable.
 
-        Consumers receive a message whose `deleted` is true, and Kafka clients receive a null value. The first call
-        checks the cluster's feature level before it sends anything. `send` and `send_many` wait for that check, but
-        `send_nowait` cannot, and its message could be stored before the tombstone. Therefore await the deletion before
-        you pass the same key to `send_nowait`.
+        Consumers receive a message whose `deleted` is true, and Kafka clients receive a null value.
 
         Args:
             key: The key to delete.
@@ -540,12 +533,10 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):  # noqa: UP046
             The id of the tombstone.
 
         Raises:
-            OrderRefused: The cluster's feature level does not allow tombstones.
             MagnetarError: Any error that `send` raises.
         """
         self._raise_failure()
         key = key_to_bytes(key)
-        await self._deletions.require()
         tombstone: Any = TOMBSTONE
         return await self.send(tombstone, key=key, properties=properties, event_time=event_time, sequence=sequence)
 
@@ -670,8 +661,6 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):  # noqa: UP046
                 return schedule._send_valid(values, keys, chunks, dated, sequence)
 
             return await self._scheduled.send_with(send_to, sequence, len(values))
-        if self._deletions.waiting:
-            await self._deletions.wait()  # See `send`.
         if self._numbering is not None and sequence is None:
             raise InvalidArgument(
                 "earlier messages of this producer had a sequence: pass sequence= with the number of the first message"

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from magnetar.runtime.policies import option_name
 from magnetar.text.format import human_bytes, human_seconds, number_of
-from magnetar.wire.names import SCHEDULE_SUFFIX, restored_name
+from magnetar.wire.names import restored_name
 
 if TYPE_CHECKING:
     from magnetar.client import TopicDeletion, UndoWindow
@@ -48,13 +48,8 @@ def undo_options(
 ) -> tuple[str, dict[str, str]]:
     """Returns the argument and the options of `topics restore` that undo a change. A flag has an empty value."""
     options = {"at": time_text(point.at)}
-    if is_deleted and point.restores_parts:
+    if is_deleted:
         return topic, {**options, **DELETION_SCOPE, **({"merge": ""} if point.merges else {})}
-    if is_deleted and not topic.endswith(SCHEDULE_SUFFIX):
-        return topic, options
-    if not point.restores_parts:
-        topic = topic.removesuffix(SCHEDULE_SUFFIX)
-        return topic, options | {"as": restored_name(topic)}
     if subscription:
         return topic, options | {"subscription": subscription, **scope}
     return topic, options | {"as": restored_name(topic), "hide-from-patterns": ""}

@@ -148,22 +148,6 @@ class FollowLayoutsResponse(_message.Message):
     error: _common_pb2.Error
     def __init__(self, layouts: _Optional[_Iterable[_Union[Layout, _Mapping]]] = ..., brokers: _Optional[_Iterable[str]] = ..., address: _Optional[str] = ..., missing: _Optional[_Iterable[str]] = ..., error: _Optional[_Union[_common_pb2.Error, _Mapping]] = ...) -> None: ...
 
-class WatchLayoutRequest(_message.Message):
-    __slots__ = ("topic",)
-    TOPIC_FIELD_NUMBER: _ClassVar[int]
-    topic: str
-    def __init__(self, topic: _Optional[str] = ...) -> None: ...
-
-class WatchLayoutResponse(_message.Message):
-    __slots__ = ("layout", "brokers", "second_watch")
-    LAYOUT_FIELD_NUMBER: _ClassVar[int]
-    BROKERS_FIELD_NUMBER: _ClassVar[int]
-    SECOND_WATCH_FIELD_NUMBER: _ClassVar[int]
-    layout: Layout
-    brokers: _containers.RepeatedScalarFieldContainer[str]
-    second_watch: bool
-    def __init__(self, layout: _Optional[_Union[Layout, _Mapping]] = ..., brokers: _Optional[_Iterable[str]] = ..., second_watch: bool = ...) -> None: ...
-
 class WatchTopicsRequest(_message.Message):
     __slots__ = ("patterns", "subscription")
     PATTERNS_FIELD_NUMBER: _ClassVar[int]

@@ -10,7 +10,6 @@ from urllib.parse import quote
 
 from magnetar.auth.acls import EVERY, marker_of
 from magnetar.auth.authorizer import AccessView
-from magnetar.auth.new_principals import check_storable_principal
 from magnetar.metadata import listing
 from magnetar.metadata.cluster.linearizable import compare_with_present
 from magnetar.metadata.model.access_codec import decode_acl, encode_acl
@@ -37,9 +36,8 @@ class AclRecords:
         return [acl for acl in acls if context.allows(*needed_to_manage(acl))]
 
     async def create(self, acl: AclRecord, context: Context) -> None:
-        """Stores an ACL. The caller must have checked the feature level."""
+        """Stores an ACL."""
         context.check(*needed_to_create(acl))
-        await check_storable_principal(self._store, self._keyspace, acl.principal)
         acl = marker_of(acl.principal) if acl.is_marker else acl
         key = self.key(acl)
         written = await self._store.txn([absent(key)], [Put(key, encode_acl(acl))])

@@ -8,15 +8,12 @@ from magnetar.auth.authorizer import AccessView
 from magnetar.auth.exposure import Exposure, Named, candidates
 from magnetar.auth.grants import topics_cover
 from magnetar.auth.stored_settings import change_settings
-from magnetar.catalog.errors import operation_refused
 from magnetar.metadata import listing
 from magnetar.metadata.cluster.barrier import access_warning
-from magnetar.metadata.cluster.feature_level import feature_blocker
 from magnetar.metadata.model.access_codec import group_acls_from_message, group_acls_to_message
 from magnetar.metadata.model.access_records import GroupAcls
 from magnetar.metadata.model.codec import DamagedRecord
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.model.levels import GROUP_ACLS
 from magnetar.metadata.store import MetadataStore
 from magnetar.node.authorization import Rule
 from magnetar.node.declarations import rpc
@@ -53,10 +50,7 @@ class GroupAclAdmin:
             raise invalid_argument(str(error)) from None
         if wanted is GroupAcls.UNDECIDED:
             return pb.ConfigureGroupAclsResponse(group_acls=group_acls_to_message(self._view.group_acls))
-        blocker = await feature_blocker(self._store, self._keyspace, GROUP_ACLS)
-        if blocker and not request.dry_run:
-            raise operation_refused(f"the rule for group ACLs cannot be chosen yet: {blocker}")
-        response = pb.ConfigureGroupAclsResponse(group_acls=request.group_acls, obstacles=[blocker] if blocker else [])
+        response = pb.ConfigureGroupAclsResponse(group_acls=request.group_acls)
         if wanted is GroupAcls.REQUIRED and not self._view.requires_group_acls:
             await self._add_losses(response)
         if not request.dry_run:

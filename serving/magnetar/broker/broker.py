@@ -88,17 +88,7 @@ from magnetar.metadata.model.access_records import AccessMode
 from magnetar.metadata.model.geo_records import GeoNamespace
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.levels import (
-    CLOCK_CHECKPOINT,
-    DELIVERY,
-    ELASTIC,
     FEATURES,
-    IDENTITY,
-    METADATA_SIZES,
-    OLDER_VALUES,
-    SEGMENT_MERGING,
-    TIMESTAMP_BOUNDS,
-    UNDO,
-    UNUSED_NAMES,
 )
 from magnetar.metadata.model.records import BrokerRegistration, Owner, Replicas
 from magnetar.metadata.store import MetadataError, MetadataStore
@@ -302,7 +292,6 @@ class Broker:
             bookies=bookies,
             registry=registry,
             wall_us=now_us,
-            may_store=lambda: CLOCK_CHECKPOINT in self.features,
         )
 
     def _tier_service(
@@ -359,9 +348,7 @@ class Broker:
         ledgers = LedgerClient(bookies, now_us=now_us, rng=rng, settings=_ledger_settings(settings), registry=registry)
         self.traffic, self.ensembles = ledgers.traffic, ledgers.ensembles
         cache = ReadCache(settings.cache_bytes)
-        self._compaction = CompactionService(
-            self.topics, self._owners, self._served_shards, registry, lambda: OLDER_VALUES in self.features
-        )
+        self._compaction = CompactionService(self.topics, self._owners, self._served_shards, registry)
         self.metrics.watch(read_cache_hits=lambda: cache.hits, read_cache_misses=lambda: cache.misses)
         return LogParts(
             ledgers=ledgers,
@@ -370,17 +357,11 @@ class Broker:
             settings=log_settings,
             now_us=self.clock.now_us,
             newest_rules=lambda topic: self.topics.known_retention(topic),
-            stores_returned=lambda: DELIVERY in self.features,
             trusts_clock=self.clock.is_trusted,
-            stores_timestamps=lambda: TIMESTAMP_BOUNDS in self.features,
             tier=self.tier.parts,
             compaction=self._compaction.parts,
             tasks=self.tasks.group(),
-            counts_restores=lambda: IDENTITY in self.features,
-            stores_cursor_times=lambda: UNDO in self.features,
-            merging=MergeParts(
-                lambda: settings.merge_segments and SEGMENT_MERGING in self.features, MergeMetrics(registry)
-            ),
+            merging=MergeParts(settings.merge_segments, MergeMetrics(registry)),
         )
 
     def _served_shards(self) -> ServedShards:
@@ -396,7 +377,7 @@ class Broker:
         identity_provider: Authenticate | None,
     ) -> None:
         """Creates the components that track cluster-wide settings: feature level, bookie drains, access and schemas."""
-        self.features = EnabledFeatures(store, keyspace, lambda: self._native.level_raised())
+        self.features = EnabledFeatures(store, keyspace)
         self._leaving = LeavingBookies(
             store, keyspace, bookies, lambda: self.tasks.spawn(self._leave_soon, "leave bookies")
         )
@@ -406,7 +387,7 @@ class Broker:
             self.settings.metadata_quota_bytes,
             registry,
             self.clock.now_us,
-            lambda: METADATA_SIZES in self.features and self.clock.is_trusted(),
+            self.clock.is_trusted,
         )
         audit = AuditLog(registry, Path(self.settings.audit_file) if self.settings.audit_file else None)
         self.access: AccessView = AccessView(
@@ -414,9 +395,7 @@ class Broker:
         )
         self.access_admin = AccessAdmin(store, keyspace, self.access, now_us, self.clock.is_trusted, self.settings)
         self.schemas = SchemaRegistry(store, keyspace, self.settings.kafka_namespace)
-        last_known = SchemaRegistry(
-            self.topics.last_known, keyspace, self.settings.kafka_namespace, enabled=self.features
-        )
+        last_known = SchemaRegistry(self.topics.last_known, keyspace, self.settings.kafka_namespace)
         self.registries = Registries(self.schemas, last_known, lambda: self.is_cut_off)
         if self.settings.isolate_tenants:
             last_known.isolate_tenants(self.access)
@@ -460,7 +439,6 @@ class Broker:
             topics=self.topics,
             now_us=now_us,
             describe=self._owners.describe,
-            may_rewrite=lambda: IDENTITY in self.features,
             exchange_term=lambda namespace: self.geo.exchange_term(namespace),
         )
         self.transactions = Transactions(
@@ -472,7 +450,7 @@ class Broker:
             rng=rng,
             join_named=self._groups.join_transaction,
         )
-        self.sizes = SizeLimits(self.topics, self.features, self.settings.max_message_bytes, self._check_peer)
+        self.sizes = SizeLimits(self.topics, self.settings.max_message_bytes, self._check_peer)
         self._resolver = Resolver(
             topics=self.topics,
             ownership=self.ownership,
@@ -481,7 +459,6 @@ class Broker:
             sizes=self.sizes,
             is_schedule=self.schedules.exists,
             names=KnownTopicNames(self.topics.last_known, keyspace),
-            invites_second_watch=self.settings.failure_detection,
             kafka_namespace=self.settings.kafka_namespace,
         )
         self._topic_watches = TopicWatches(self.topics, self.ownership)
@@ -521,7 +498,6 @@ class Broker:
             keyspace,
             self.topics,
             self.metrics.controls,
-            features=self.features,
             has_session=lambda: self.ownership.session is not None,
             now_us=now_us,
         )
@@ -564,7 +540,6 @@ class Broker:
             peers=self.peers,
             metrics=self.metrics,
             tasks=self.tasks,
-            may_reshard=lambda: ELASTIC in self.features,
             reshard=lambda request: reshards.execute(request),
             now_us=now_us,
             rng=rng,
@@ -630,12 +605,11 @@ class Broker:
             is_cut_off=lambda: self.is_cut_off,
         )
         self._inherited_keys = InheritedKeys(self._owners)
-        keys = IdempotencyKeys(self.topics, self.features, self.metrics.idempotency, self._inherited_keys.ask_parent)
+        keys = IdempotencyKeys(self.topics, self.metrics.idempotency, self._inherited_keys.ask_parent)
         publishing = Publishing(
             lookup=lookup,
             topics=self.topics,
             access=self.access,
-            features=self.features,
             budget=self.budget,
             sizes=self.sizes,
             idempotency=keys,
@@ -645,7 +619,7 @@ class Broker:
         return BrokerApi(
             lookup=lookup,
             publishing=publishing,
-            consuming=Consuming(lookup, self.topics, self.accounts, self.features),
+            consuming=Consuming(lookup, self.topics, self.accounts),
             transactions=self.transactions,
             groups=GroupServices(
                 self.group_reports.measure,
@@ -931,7 +905,7 @@ class Broker:
             await self.served.release_fenced()
 
     async def _forget_producer_names(self) -> None:
-        if UNUSED_NAMES in self.features and self.clock.is_trusted():
+        if self.clock.is_trusted():
             with suppress(MetadataError):  # Other tasks report an outage.
                 await self._unused_names.forget(self.clock.now_us)
 

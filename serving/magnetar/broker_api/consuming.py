@@ -4,7 +4,7 @@ Opening can take long, because the broker may have to take over the shard. If th
 its permission meanwhile, the protocol makes `is_opening` false, and the attempt ends without a result.
 """
 
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Sequence
 from typing import Protocol
 
 from magnetar.broker_api.lookup import Client, Lookup
@@ -12,7 +12,6 @@ from magnetar.catalog.errors import checked_name, subscription_not_found, topic_
 from magnetar.catalog.subscription_records import requested_filter
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.metadata.model.codec import start_position_from_message
-from magnetar.metadata.model.levels import GEO, KAFKA_KEY_SLOTS, LEASES, LIMITS
 from magnetar.metadata.model.records import Anchor, SubscriptionType
 from magnetar.metadata.txns.subscriptions import is_from_before_restore
 from magnetar.node.authorization import Resource, Rule
@@ -27,7 +26,6 @@ from magnetar.shard.subscriptions.queue_subscription import QueueSubscription
 from magnetar.shard.subscriptions.subscription import Attached, ConsumerPort, Range, Subscription
 from magnetar.v1 import broker_pb2, common_pb2
 from magnetar.wire.filters import Filter
-from magnetar.wire.names import is_name
 
 NAME_CHARACTERS_MAX = 250
 RELEASE_TIMEOUT_MS_MAX = 86_400_000
@@ -52,14 +50,14 @@ class ShardConsumer:
     attached: Attached
 
     def __init__(
-        self, shard: ServedShard, port: ConsumerPort, client: Client, accounts: Accounts, *, knows_limits: bool
+        self, shard: ServedShard, port: ConsumerPort, client: Client, accounts: Accounts, *, is_native: bool
     ) -> None:
         self.shard, self._port, self._accounts = shard, port, accounts
         self.subscription: Subscription | None = None
         self.reader: ShardReader | None = None
         self.other_filter: Filter | None = None
-        throttle = accounts.connect(client.caller, shard.topic, knows_limits=knows_limits)
-        self.pacer = ConsumerPacer(throttle, lambda: self.has_capacity(not port.full), splits_batches=knows_limits)
+        throttle = accounts.connect(client.caller, shard.topic, may_retry=is_native)
+        self.pacer = ConsumerPacer(throttle, lambda: self.has_capacity(not port.full), splits_batches=is_native)
 
     def credit(self, messages: int, size_bytes: int) -> None:
         if self.subscription is not None:
@@ -106,10 +104,10 @@ class ShardConsumer:
 
 
 class Consuming:
-    """Opens consumers and readers. The argument `knows` has the features that the client supports."""
+    """Opens consumers and readers. Only native clients wait at a connection limit, and take batches in parts."""
 
-    def __init__(self, lookup: Lookup, topics: TopicCatalog, accounts: Accounts, features: Container[str]) -> None:
-        self._lookup, self._topics, self._accounts, self._features = lookup, topics, accounts, features
+    def __init__(self, lookup: Lookup, topics: TopicCatalog, accounts: Accounts) -> None:
+        self._lookup, self._topics, self._accounts = lookup, topics, accounts
 
     async def create_initial(self, client: Client, topic: str, shard_id: int, name: str) -> None:
         """Creates a subscription without a consumer, so that the topic retains a producer's messages. Raises RpcError.
@@ -127,8 +125,8 @@ class Consuming:
         client: Client,
         request: broker_pb2.OpenSubscription,
         port: OpeningPort,
-        knows: Container[str],
         *,
+        is_native: bool = True,
         alone: bool = False,
         admit: Callable[[Subscription], None] = lambda subscription: None,
     ) -> ShardConsumer | None:
@@ -141,8 +139,6 @@ class Consuming:
         topic, name = topic_name(request.topic), checked_name("subscription", request.subscription)
         client.check(Rule.CONSUME, Resource(topic, name))
         kind = _checked_type(request)
-        if request.takes_leases and LEASES not in self._features:
-            raise unavailable("this broker has not seen a feature level that allows leases: try again")
         shard = await self._lookup.shard(topic, request.shard_id, may_wait=not request.held)
         if shard.replication.consumer_refusal(name) is not None:
             await shard.gate.confirm_standby()
@@ -151,11 +147,11 @@ class Consuming:
             # a subscription that nobody uses.
             return None
         # Check the limits first, because a rejected consumer must not create a subscription.
-        consumer = ShardConsumer(shard, port, client, self._accounts, knows_limits=LIMITS in knows)
+        consumer = ShardConsumer(shard, port, client, self._accounts, is_native=is_native)
         try:
             if alone:
                 await shard.prepare_alone(name, kind, start_position_from_message(request.start))
-            await self._attach(consumer, kind, request, port, knows, admit)
+            await self._attach(consumer, kind, request, port, admit)
         finally:
             if consumer.subscription is None:
                 consumer.close()
@@ -167,20 +163,18 @@ class Consuming:
         kind: SubscriptionType,
         request: broker_pb2.OpenSubscription,
         port: OpeningPort,
-        knows: Container[str],
         admit: Callable[[Subscription], None],
     ) -> None:
         shard, name, start = consumer.shard, request.subscription, start_position_from_message(request.start)
         if (wrong_role := shard.replication.consumer_refusal(name)) is not None:
             raise wrong_role
-        is_local = request.local and GEO in self._features
         # After a restore from a backup the record may be missing even though nobody deleted the subscription.
         former = 0 if is_from_before_restore(request.positions, shard.log.record) else request.subscription_id
-        where = requested_filter(request.where, self._features)
+        where = requested_filter(request.where)
         subscription = await shard.subscription(
-            name, kind, start, not request.must_exist, former, is_local=is_local, where=where
+            name, kind, start, not request.must_exist, former, is_local=request.local, where=where
         )
-        key_ordered = await self._key_order(shard, subscription, request, knows)
+        key_ordered = await self._key_order(shard, subscription, request)
         if request.positions > subscription.positions:
             # The consumer has seen a seek that this broker has not. Another broker may have taken over the shard, and
             # this broker would then deliver from the old position. The ownership has to be checked, because the
@@ -191,11 +185,8 @@ class Consuming:
         # During the wait, the shard may have moved or the subscription may have been deleted. Those events close only
         # consumers that are already attached, so they did not close this one.
         _check_open(shard, subscription)
-        if isinstance(subscription, QueueSubscription):
-            subscription.excuses = LEASES in self._features
-            subscription.may_spread_keys = lambda: KAFKA_KEY_SLOTS in self._features
-            if output := _dead_letter_topic(request):
-                shard.replication.note_output(name, output)
+        if isinstance(subscription, QueueSubscription) and request.dead_letter_topic:
+            shard.replication.note_output(name, topic_name(request.dead_letter_topic))
         if port.is_opening:
             admit(subscription)
             consumer.attached = subscription.attach(
@@ -213,21 +204,17 @@ class Consuming:
             subscription.allow_runs(port)
 
     async def _key_order(
-        self,
-        shard: ServedShard,
-        subscription: Subscription,
-        request: broker_pb2.OpenSubscription,
-        knows: Container[str],
+        self, shard: ServedShard, subscription: Subscription, request: broker_pb2.OpenSubscription
     ) -> bool | None:
         """Stores and returns the order that a consumer asks for. Returns None if the consumer inherits the order."""
-        if isinstance(subscription, QueueSubscription) and LEASES in self._features:
+        if isinstance(subscription, QueueSubscription):
             if request.inherits_key_order:
                 return None
-            await shard.store_key_order(subscription, request.key_ordered, can_inherit=LEASES in knows)
+            await shard.store_key_order(subscription, request.key_ordered)
         return request.key_ordered
 
     async def open_reader(
-        self, client: Client, request: broker_pb2.OpenReader, port: OpeningPort, knows: Container[str]
+        self, client: Client, request: broker_pb2.OpenReader, port: OpeningPort, *, is_native: bool = True
     ) -> ShardConsumer | None:
         """Starts delivering a shard's messages without a subscription. Raises RpcError."""
         topic = topic_name(request.topic)
@@ -239,7 +226,7 @@ class Consuming:
             return None
         if request.needs_tombstones:
             reader.require_tombstones(request.compacted_to if request.HasField("compacted_to") else None, start)
-        consumer = ShardConsumer(shard, port, client, self._accounts, knows_limits=LIMITS in knows)
+        consumer = ShardConsumer(shard, port, client, self._accounts, is_native=is_native)
         reader.pace(consumer.pacer)
         reader.allow_runs()
         consumer.reader, consumer.attached = reader, reader.start()
@@ -265,14 +252,6 @@ def _check_open(shard: ServedShard, subscription: Subscription) -> None:
         if cursor is not None and cursor.subscription_id == subscription.subscription_id:
             raise unavailable("a switch to another primary was undone: open the consumer again")
         raise subscription_not_found(shard.topic, subscription.name)
-
-
-def _dead_letter_topic(request: broker_pb2.OpenSubscription) -> str:
-    """Returns a queue consumer's dead letter topic, or "". An older client is assumed to use the default name."""
-    if request.HasField("dead_letter_topic"):
-        return request.dead_letter_topic and topic_name(request.dead_letter_topic)
-    default = f"{topic_name(request.topic)}.{request.subscription}.dead"
-    return default if is_name(default.rpartition("/")[2]) else ""
 
 
 def _checked_type(request: broker_pb2.OpenSubscription) -> SubscriptionType:

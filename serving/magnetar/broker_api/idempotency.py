@@ -12,7 +12,7 @@ A shard that has never seen an idempotency key has neither a table nor a task.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Container, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from functools import partial
 from itertools import islice
@@ -21,7 +21,6 @@ from magnetar.catalog.layout import shard_of
 from magnetar.catalog.policy import policy_of
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.managed_log.errors import LogReleased
-from magnetar.metadata.model.levels import IDEMPOTENCY, PAYLOAD_CHECKSUMS
 from magnetar.metadata.model.records import RetentionPolicy, TopicPurpose, TopicRecord
 from magnetar.node.rpc import RpcError, invalid_argument, unavailable
 from magnetar.shard.metrics import IdempotencyMetrics
@@ -86,10 +85,8 @@ class IdempotencyKeys(ShardFeature):
         ask_parent: Has the owner of a parent shard call `respond_to_child`.
     """
 
-    def __init__(
-        self, topics: TopicCatalog, features: Container[str], metrics: IdempotencyMetrics, ask_parent: AskParent
-    ) -> None:
-        self._topics, self._features, self._metrics, self._ask_parent = topics, features, metrics, ask_parent
+    def __init__(self, topics: TopicCatalog, metrics: IdempotencyMetrics, ask_parent: AskParent) -> None:
+        self._topics, self._metrics, self._ask_parent = topics, metrics, ask_parent
         self._held = 0
         metrics.keys.set_function(lambda: self._held)
 
@@ -100,7 +97,6 @@ class IdempotencyKeys(ShardFeature):
     def _attach(self, shard: ServedShard, keys: KeyTable) -> None:
         work, tasks = KeyWork(shard, self._count), shard.log.tasks
         shard.work.attach(work)
-        keys.stores_checksums |= PAYLOAD_CHECKSUMS in self._features
         forget, inherit = partial(self._forget, shard, work), partial(self._inherit, shard, work)
         work.tasks.append(tasks.keep_running(forget, "forget idempotency keys", shard=shard.shard_id))
         if keys.awaits_parents:
@@ -119,18 +115,11 @@ class IdempotencyKeys(ShardFeature):
 
         After the reason REPEATED, call `repeats`.
         """
-        if IDEMPOTENCY not in self._features:
-            return RpcError(
-                common_pb2.ERROR_REASON_IDEMPOTENCY_UNSUPPORTED,
-                "idempotency keys are not supported at the cluster's current feature level: raise the level with "
-                "`magnetar cluster level --raise`, after which the cluster cannot be downgraded",
-            )
         if tag:
             return invalid_argument("a message in a transaction cannot have an idempotency key: send it without one")
         if (keys := shard.producers.keys) is None:
             keys = shard.producers.keys = KeyTable(shard.shard_id)
             self._attach(shard, keys)
-        keys.stores_checksums |= PAYLOAD_CHECKSUMS in self._features
         if not keys.are_new(fingerprints):
             return RpcError(
                 common_pb2.ERROR_REASON_REPEATED, "the batch may repeat earlier messages: resend the others"
@@ -215,7 +204,6 @@ class IdempotencyKeys(ShardFeature):
         if (own := shard.producers.keys) is not None and own.awaits_parents:
             chunks = [chunk for parent in parents for chunk in await self._fetch(shard, parent)]
             keys = KeyTable(shard.shard_id)
-            keys.stores_checksums = own.stores_checksums
             # A previous owner may have accepted keys before its snapshot with those of the parents was durable.
             for chunk in [*sorted(chunks, key=lambda chunk: chunk.times_us[-1]), *own.chunks]:
                 keys.add_chunk(chunk)

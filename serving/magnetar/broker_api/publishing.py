@@ -8,7 +8,7 @@
 """
 
 import itertools
-from collections.abc import Container, Iterable
+from collections.abc import Iterable
 
 from magnetar.auth.authorizer import AccessView
 from magnetar.broker_api.idempotency import IdempotencyKeys
@@ -57,13 +57,12 @@ class Publishing:
         lookup: Lookup,
         topics: TopicCatalog,
         access: AccessView,
-        features: Container[str],
         budget: ByteBudget,
         sizes: SizeLimits,
         idempotency: IdempotencyKeys,
     ) -> None:
         self.idempotency = idempotency
-        self._lookup, self._topics, self._access, self._features = lookup, topics, access, features
+        self._lookup, self._topics, self._access = lookup, topics, access
         self._budget = budget
         self.sizes = sizes
         self.turns = Turns()
@@ -200,7 +199,7 @@ class Publishing:
         scheduler = shard.work.get(SchedulerTask)
         if isinstance(scheduler, SchedulerTask) and (problem := scheduler.why_full(producer_id)):
             return RpcError(common_pb2.ERROR_REASON_QUOTA_EXCEEDED, problem, retry_after_ms=QUOTA_RETRY_MS)
-        return (check_tag(tag, self._features) or shard.check_transaction(tag)) if tag else None
+        return (check_tag(tag) or shard.check_transaction(tag)) if tag else None
 
 
 def _exceeds(header: BatchHeader, limit: int) -> bool:

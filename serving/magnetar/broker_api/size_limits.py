@@ -6,14 +6,13 @@
 4. An operator's *ceiling* for the namespace caps the policy. It also caps dead letters, because clients publish those.
 """
 
-from collections.abc import Awaitable, Callable, Container
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
 from magnetar.catalog.limit_records import effective_limits
 from magnetar.catalog.policy import policy_of
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.metadata.model.geo_records import GeoNamespace
-from magnetar.metadata.model.levels import LARGE_MESSAGES
 from magnetar.metadata.model.limits import NAMESPACE, Scope
 from magnetar.metadata.model.records import TopicPurpose, TopicRecord
 from magnetar.metadata.store import MetadataError
@@ -31,18 +30,17 @@ class SizeLimits:
     def __init__(
         self,
         topics: TopicCatalog,
-        features: Container[str],
         default_bytes: int,
         check_peer: Callable[[GeoNamespace], Awaitable[None]],
     ) -> None:
         self.default_bytes = default_bytes
-        self._topics, self._features, self._check_peer = topics, features, check_peer
+        self._topics, self._check_peer = topics, check_peer
 
     def of(self, record: TopicRecord | None) -> int:
         """Returns the limit for the topic's producers."""
         if record is not None and record.purpose is TopicPurpose.SCHEDULE:
             record = self._topics.known_layout(record.source)
-        if record is None or LARGE_MESSAGES not in self._features:
+        if record is None:
             return self.default_bytes
         wanted = policy_of(record, self._topics.policies.known).keeping.max_message_bytes or 0
         return (
@@ -60,7 +58,7 @@ class SizeLimits:
         """Returns the limit that applies to a native batch of this size."""
         record = self._topics.known_layout(topic)
         source = record.source if record is not None and record.purpose is TopicPurpose.DEAD_LETTERS else ""
-        if (is_scheduler or source) and size_bytes > DEFAULT_MESSAGE_BYTES and LARGE_MESSAGES in self._features:
+        if (is_scheduler or source) and size_bytes > DEFAULT_MESSAGE_BYTES:
             ceiling = LARGEST_MESSAGE_BYTES if is_scheduler else self.ceiling(topic.rpartition("/")[0])
             return ceiling + LARGEST_COPY_BYTES - LARGEST_MESSAGE_BYTES
         if not source:

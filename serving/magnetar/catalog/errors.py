@@ -7,11 +7,8 @@ from magnetar.catalog.internal_topics import KAFKA_GROUPS, TRANSACTION_IDS
 from magnetar.ledger.errors import LedgerError
 from magnetar.managed_log.errors import ArchiveDamaged, LogError, LogReleased, OffsetTrimmed
 from magnetar.metadata.backends.etcd_channel import Exhausted
-from magnetar.metadata.cluster.feature_level import feature_blocker
 from magnetar.metadata.cluster.shards import ClaimLost, OutcomeUnknown, OwnershipLost, StaleChange
-from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.model.levels import ESCAPED_NAMES
-from magnetar.metadata.store import MetadataError, MetadataStore
+from magnetar.metadata.store import MetadataError
 from magnetar.node.rpc import RpcError, invalid_argument, unavailable
 from magnetar.v1 import common_pb2
 from magnetar.wire.names import InvalidName, TopicName, check_name
@@ -49,12 +46,6 @@ def checked_name(kind: str, value: str) -> str:
         return check_name(kind, value)
     except InvalidName as error:
         raise invalid_argument(str(error)) from None
-
-
-async def check_storable(store: MetadataStore, keyspace: Keyspace, name: str) -> None:
-    """Raises RpcError(REFUSED) for a new topic or subscription whose name an older broker would refuse."""
-    if "%" in name and (blocker := await feature_blocker(store, keyspace, ESCAPED_NAMES)):
-        raise operation_refused(f"this name cannot be used yet: {blocker} (name=`{name}`)")
 
 
 class NameNotFound(RpcError):

@@ -12,9 +12,7 @@ from typing import NamedTuple
 from magnetar.catalog.errors import operation_refused
 from magnetar.catalog.topic_cache import TopicCache
 from magnetar.catalog.updates import update_topic
-from magnetar.metadata.cluster.feature_level import feature_blocker
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.model.levels import EXCLUSIVE
 from magnetar.metadata.model.records import Exclusivity, TopicRecord
 from magnetar.metadata.store import MetadataStore
 from magnetar.node.rpc import unavailable
@@ -69,7 +67,7 @@ class ExclusivityRecords:
             before = record.exclusivity
             if is_exclusive and not before.is_exclusive:
                 check_admin()
-                await self._check_claimable(record)
+                self._check_claimable(record)
             stays_shared = not (is_exclusive or before.is_exclusive)
             is_outdated = not stays_shared and before.epoch != newest_known
             if stays_shared or is_outdated:
@@ -81,9 +79,7 @@ class ExclusivityRecords:
         stored = await update_topic(self._store, self._keyspace, topic, next_epoch)
         return EpochChange(stored.record.exclusivity.epoch, is_outdated)
 
-    async def _check_claimable(self, record: TopicRecord) -> None:
-        if blocker := await feature_blocker(self._store, self._keyspace, EXCLUSIVE):
-            raise operation_refused(f"exclusive producers cannot be used yet: {blocker} (topic=`{record.topic}`)")
+    def _check_claimable(self, record: TopicRecord) -> None:
         if record.purpose is not None:
             raise operation_refused(
                 "schedule topics and dead letter topics cannot be exclusive: choose another topic "

@@ -84,10 +84,3 @@ def role_refusal(record: GeoNamespace, peer: GeoPeer | None, action: str, detail
 def choice_of_copy(record: GeoNamespace) -> str:
     """Returns the remedy for a namespace that has no primary after a restore."""
     return f"run `magnetar geo failover {record.namespace}` at the cluster whose copy you keep"
-
-
-def for_client(refused: RpcError, *, knows_geo: bool) -> RpcError:
-    """Replaces NOT_PRIMARY with REFUSED for an older client, which would retry a reason that it does not know."""
-    if knows_geo or refused.reason != common_pb2.ERROR_REASON_NOT_PRIMARY:
-        return refused
-    return RpcError(common_pb2.ERROR_REASON_REFUSED, refused.message)

@@ -15,12 +15,10 @@ from magnetar.catalog.partitions import (
 )
 from magnetar.catalog.topic_cache import CAS_ATTEMPTS, StoredTopic
 from magnetar.catalog.topics import TopicCatalog
-from magnetar.metadata.cluster.feature_level import feature_blocker
 from magnetar.metadata.cluster.ids import IdBlocks
 from magnetar.metadata.cluster.shards import shard_creation_operations
 from magnetar.metadata.model.codec import encode_topic
 from magnetar.metadata.model.keyspace import COUNTER_SHARD, Keyspace
-from magnetar.metadata.model.levels import PARTITIONS
 from magnetar.metadata.model.records import TopicRecord
 from magnetar.metadata.store import MetadataStore, Operation, Put, unchanged
 from magnetar.node.authorization import Caller
@@ -46,7 +44,7 @@ class PartitionRecords:
 
     async def create(self, topic: str, count: int, partitions: Partitions, caller: Caller) -> TopicRecord:
         """Creates a topic with `count` partitions. The topic is durable on return."""
-        await self._check_count(topic, count, adds=count > SHARDS_MAX)
+        _check_count(count)
         first = min(count, SHARDS_MAX)
         return await self.complete(
             await self._topics.create(topic, first, replace(partitions, count=count), caller=caller)
@@ -54,7 +52,7 @@ class PartitionRecords:
 
     async def check_creatable(self, topic: str, count: int, partitions: Partitions, caller: Caller) -> None:
         """Raises the errors that `create` would raise, without creating the topic."""
-        await self._check_count(topic, count, adds=count > SHARDS_MAX)
+        _check_count(count)
         await self._topics.check_creatable(topic, min(count, SHARDS_MAX), partitions, caller=caller)
 
     async def complete(self, record: TopicRecord) -> TopicRecord:
@@ -63,7 +61,7 @@ class PartitionRecords:
 
     async def check_addable(self, record: TopicRecord, count: int) -> None:
         """Raises the errors that `add` would raise, without changing the topic."""
-        await self._check_count(record.topic, count, adds=True)
+        _check_count(count)
         if count > _partitioned(record).partitions:
             await self._check_places(record.topic, count)
 
@@ -83,7 +81,7 @@ class PartitionRecords:
         A topic without partitions first gets one for each of its shards. After an error, the call can be repeated.
         With `follows_peer`, a concurrency limit does not prevent the change, because replication would otherwise stop.
         """
-        await self._check_count(record.topic, count, adds=True)
+        _check_count(count)
         if count > _partitioned(record).partitions and not follows_peer:
             await self._check_places(record.topic, count)
         for _ in range(TRANSACTIONS_MAX):
@@ -113,14 +111,10 @@ class PartitionRecords:
         if result.succeeded:
             self._topics.written(StoredTopic(after, result.revision))
 
-    async def _check_count(self, topic: str, count: int, *, adds: bool) -> None:
-        if not 1 <= count <= PARTITIONS_MAX:
-            raise invalid_argument(f"a topic must have 1 to {PARTITIONS_MAX} partitions (partitions=`{count}`)")
-        if adds and (blocker := await feature_blocker(self._store, self._keyspace, PARTITIONS)):
-            raise operation_refused(
-                f"adding partitions and creating a topic with more than {SHARDS_MAX} partitions are not possible yet: "
-                f"{blocker} (topic=`{topic}`)"
-            )
+
+def _check_count(count: int) -> None:
+    if not 1 <= count <= PARTITIONS_MAX:
+        raise invalid_argument(f"a topic must have 1 to {PARTITIONS_MAX} partitions (partitions=`{count}`)")
 
 
 def _partitioned(record: TopicRecord) -> TopicRecord:

@@ -4,8 +4,9 @@ Each field is resolved separately. The value comes from the first of these that 
 namespace's policy, the cluster's policy, DEFAULT. The exception is that a topic which is only compacted inherits no
 TTL, because its consumers would keep outdated values.
 
-To define a new policy field, add it to `ScalingPolicy` or `RetentionPolicy` and its codec, to DEFAULT, to the features
-in `broker/admin/policies.py`, and to the table in `runtime/policies.py`.
+To define a new policy field, add it to `ScalingPolicy` or `RetentionPolicy` and its codec, to DEFAULT, and to the table
+in `runtime/policies.py`. Refuse it in `broker/admin/policies.py` below its feature level, because older brokers would
+drop it.
 
 Pure: this module does no I/O.
 """

@@ -1,13 +1,12 @@
 """Records of a topic's subscriptions in the metadata store, changed by compare-and-set."""
 
 import asyncio
-from collections.abc import Callable, Collection, Container
+from collections.abc import Callable, Collection
 from dataclasses import replace
 from weakref import WeakValueDictionary
 
 from magnetar.catalog.errors import (
     already_exists,
-    check_storable,
     operation_refused,
     subscription_not_found,
     too_many_changes,
@@ -23,11 +22,10 @@ from magnetar.metadata.cluster.ids import IdBlocks
 from magnetar.metadata.cluster.linearizable import compare_with_present, read_present
 from magnetar.metadata.model.codec import decode_subscription, encode_subscription
 from magnetar.metadata.model.keyspace import COUNTER_SUBSCRIPTION, Keyspace
-from magnetar.metadata.model.levels import FILTERS
 from magnetar.metadata.model.records import AtOffsets, StartPosition, SubscriptionRecord, SubscriptionType, TopicPurpose
 from magnetar.metadata.store import Compare, MetadataStore, MetadataUnavailable, Put, absent, exists, unchanged
 from magnetar.metadata.txns.subscriptions import seek_txn, sought
-from magnetar.node.rpc import RpcError, invalid_argument, unavailable
+from magnetar.node.rpc import RpcError, invalid_argument
 from magnetar.v1 import common_pb2, metadata_pb2
 from magnetar.wire.filters import Filter, InvalidFilter, covers, filter_from_messages, filter_text
 from magnetar.wire.names import is_hidden
@@ -181,7 +179,6 @@ class SubscriptionRecords:
         `check_free`.
         """
         await self.check_free(topic)
-        await check_storable(self._store, self._keyspace, name)
         number = await self._ids.next_id(COUNTER_SUBSCRIPTION)
         marks = (mark,) if mark else ()
         record = SubscriptionRecord(
@@ -274,24 +271,14 @@ class SubscriptionRecords:
                 return record
         raise too_many_changes("subscription", name)
 
-    async def set_key_order(
-        self, topic: str, name: str, subscription_id: int, key_ordered: bool, *, can_inherit: bool
-    ) -> SubscriptionRecord:
-        """Turns the key order of a queue on or off. `can_inherit` is false for a client from before stored key order.
+    async def set_key_order(self, topic: str, name: str, subscription_id: int, key_ordered: bool) -> SubscriptionRecord:
+        """Turns the key order of a queue on or off.
 
-        Raises RpcError(SUBSCRIPTION_NOT_FOUND or CONSUMER_BUSY) or MetadataUnavailable.
+        Raises RpcError(SUBSCRIPTION_NOT_FOUND) or MetadataUnavailable.
         """
-
-        def change(record: SubscriptionRecord) -> SubscriptionRecord:
-            if record.is_key_order_protected and not key_ordered and not can_inherit:
-                raise RpcError(
-                    common_pb2.ERROR_REASON_CONSUMER_BUSY,
-                    "the subscription is key-ordered, and this client or gateway is too old to inherit or change "
-                    f"that: pass key_ordered=True, or upgrade it (subscription=`{name}`)",
-                )
-            return record.with_key_order(key_ordered, protects=can_inherit)
-
-        return await self._update(topic, name, subscription_id, change)
+        return await self._update(
+            topic, name, subscription_id, lambda one: one.with_key_order(key_ordered, protects=True)
+        )
 
     async def set_filter(self, topic: str, name: str, where: Filter, *, allow_drop: bool, dry_run: bool) -> Filter:
         """Replaces the filter, and returns the one before it. The record is durable on return.
@@ -464,11 +451,8 @@ class SubscriptionRecords:
         raise too_many_changes("subscription", name)
 
 
-def requested_filter(conditions: Collection[metadata_pb2.FilterCondition], features: Container[str]) -> Filter:
-    """Returns the filter of a request. Raises RpcError(INVALID_ARGUMENT or UNAVAILABLE)."""
-    if conditions and FILTERS not in features:
-        # The client has checked the level, which this broker may learn a moment later.
-        raise unavailable("this broker has not seen a feature level that allows filters: try again")
+def requested_filter(conditions: Collection[metadata_pb2.FilterCondition]) -> Filter:
+    """Returns the filter of a request. Raises RpcError(INVALID_ARGUMENT)."""
     try:
         return filter_from_messages(conditions)
     except InvalidFilter as error:

@@ -15,7 +15,6 @@ from magnetar.catalog.drained_records import AncestorState, AskOwner, DrainedRec
 from magnetar.catalog.errors import (
     RETRY_AFTER_MS,
     already_exists,
-    check_storable,
     operation_refused,
     too_many_changes,
     topic_name,
@@ -37,12 +36,10 @@ from magnetar.catalog.updates import RecordChange, result_of, update_topic
 from magnetar.managed_log.segments.retention import RetentionRules
 from magnetar.metadata import listing
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
-from magnetar.metadata.cluster.feature_level import feature_blocker
 from magnetar.metadata.cluster.ids import IdBlocks
 from magnetar.metadata.cluster.shards import shard_creation_operations
 from magnetar.metadata.model.codec import decode_subscription, decode_topic, encode_subscription, encode_topic
 from magnetar.metadata.model.keyspace import COUNTER_SHARD, COUNTER_SUBSCRIPTION, Keyspace
-from magnetar.metadata.model.levels import DELIVERY, KAFKA
 from magnetar.metadata.model.records import (
     Anchor,
     AtOffset,
@@ -275,7 +272,7 @@ class TopicCatalog:
         `role` says that the topic is needed as a dead letter topic or a schedule topic (see `companion_topics.py`). An
         existing topic without that role is rejected, except that an ordinary topic is converted to a dead letter topic
         if `may_change` returns true. The conversion changes the topic's retention, so it needs permission to change the
-        topic. A new topic with a role is rejected if the cluster's feature level is too low for that role.
+        topic.
 
         Raises RpcError.
         """
@@ -315,8 +312,6 @@ class TopicCatalog:
 
     async def _use_for_dead_letters(self, topic: str, role: Role) -> None:
         """Converts the topic to a dead letter topic, unless it has another role by now."""
-        if blocker := await feature_blocker(self._store, self._keyspace, DELIVERY):
-            raise operation_refused(f"{blocker} (topic=`{topic}`)")
         stored = await update_topic(
             self._store, self._keyspace, topic, lambda one: companion_topics.with_dead_letters(one, role) or one
         )
@@ -329,8 +324,6 @@ class TopicCatalog:
         """
         if role is None:
             return await self._try_create(topic, 1, by_use=True, caller=caller)
-        if blocker := await feature_blocker(self._store, self._keyspace, DELIVERY):
-            raise operation_refused(f"{blocker} (topic=`{topic}`)")
         if role.purpose is not TopicPurpose.SCHEDULE:
             return await self._try_create(topic, 1, by_use=True, role=role, caller=caller)
         source = await self._cache.read_usable(role.source)
@@ -342,14 +335,10 @@ class TopicCatalog:
         )
 
     async def get_or_create_internal(self, topic: str, shards: int) -> TopicRecord:
-        """Returns or creates an internal topic (see `internal_topics.py`).
-
-        Raises RpcError if the cluster's feature level does not allow the topic.
-        """
+        """Returns or creates an internal topic (see `internal_topics.py`). Raises RpcError."""
         for _ in range(CAS_ATTEMPTS):
             stored = await self._cache.get(topic)
             if stored is None:
-                await self.check_kafka_allowed(topic)
                 stored = await self._try_create(topic, shards)
             if stored is not None:
                 return stored.record
@@ -376,20 +365,8 @@ class TopicCatalog:
             raise invalid_argument(f"a new topic must have 1 to {SHARDS_MAX} shards (shards=`{shards}`)")
         if await self._cache.read(topic) is not None:
             raise already_exists("topic", topic)
-        await check_storable(self._store, self._keyspace, topic)
-        if partitions is not None:
-            await self.check_kafka_allowed(topic)
         async with self.topic_limits.admit(topic, caller):
             pass
-
-    async def check_kafka_allowed(self, topic: str) -> None:
-        """Checks that the cluster's feature level allows topics with partitions.
-
-        Brokers of older releases would split the shards of such a topic and discard its Kafka settings. Raises
-        RpcError(REFUSED) or MetadataUnavailable.
-        """
-        if blocker := await feature_blocker(self._store, self._keyspace, KAFKA):
-            raise operation_refused(f"topics with partitions cannot be created yet: {blocker} (topic=`{topic}`)")
 
     async def with_partitions(self, topic: str, clients: str = "Kafka") -> TopicRecord:
         """Returns the topic's record for a Kafka or Pulsar client, first giving the topic partitions if it has none.
@@ -405,7 +382,6 @@ class TopicCatalog:
             raise topic_not_found(topic)  # A schedule topic is hidden, because its messages are not published yet.
         if record.partitions:
             return record
-        await self.check_kafka_allowed(topic)
         try:
             stored = await self.change(topic, lambda one: used_by_kafka(one, clients))
         except CannotPartition as error:
@@ -434,7 +410,6 @@ class TopicCatalog:
         caller: Caller | None = None,
     ) -> StoredTopic | None:
         """Creates the topic and its shards. Returns None if another broker created the topic first."""
-        await check_storable(self._store, self._keyspace, topic)
         namespace = namespace_of(topic)
         for _ in range(CAS_ATTEMPTS):
             async with self.topic_limits.admit(topic, caller) as admission:

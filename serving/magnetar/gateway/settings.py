@@ -46,7 +46,6 @@ class Limits:
         producers: Open producers. There is one for each combination of token, topic and producer name.
         queues: Open consumers for pulls. There is one for each combination of token and subscription.
         request_bytes: The total size of the requests in flight.
-        held_bytes: The size of the unacknowledged messages of one consumer, in a cluster without leases.
         idle_s: The time after which an unused client, producer or consumer is closed.
         request_s: How long a caller may take to send a request.
         stalled_s: How long a caller may stop reading a response.
@@ -57,7 +56,6 @@ class Limits:
     producers: int = 500
     queues: int = 250
     request_bytes: int = 128 << 20
-    held_bytes: int = 64 << 20
     idle_s: float = 60.0
     request_s: float = 30.0
     stalled_s: float = 30.0

@@ -56,9 +56,7 @@ from magnetar.kafka.partitions.topic_ids import TopicIds
 from magnetar.kafka.protocol.apis import ApiKey, Handlers, Listener
 from magnetar.kafka.transactions.coordinator import TransactionCoordinator, join
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
-from magnetar.metadata.cluster.feature_level import feature_blocker
 from magnetar.metadata.model.keyspace import COUNTER_KAFKA_PRODUCER, Keyspace
-from magnetar.metadata.model.levels import KAFKA
 from magnetar.metadata.model.records import BrokerRegistration
 from magnetar.metadata.store import MetadataStore
 from magnetar.node.authorization import PortKind
@@ -113,9 +111,6 @@ class KafkaServer(GroupHooks):
         """
         settings = broker.settings
         node = await node_number(self._store, self._keyspace, settings.id)
-        if blocker := await feature_blocker(self._store, self._keyspace, KAFKA):
-            # Clients receive an error without a reason, so the reason is logged here.
-            log.warning("Kafka clients cannot use topics yet", reason=blocker)
         topic_ids = TopicIds(broker.topics, self._store, self._keyspace, settings.kafka_namespace)
         self._handlers |= self._parts(broker, node, topic_ids)
         # The first client may connect during an outage of the metadata store, so get the ids that it needs now.

@@ -597,8 +597,9 @@ class Appender:
     def _segment_end(self, size_bytes: int) -> SegmentEnd:
         """Returns the end of the outgoing ledger, based on the entries that are confirmed so far."""
         assert self._writer is not None
-        timestamps = self._timestamps.bounds if self._shard.stores_timestamps() else None
-        return SegmentEnd(self._writer.ledger_id, self.end_offset, size_bytes, self._first_time_us, timestamps)
+        return SegmentEnd(
+            self._writer.ledger_id, self.end_offset, size_bytes, self._first_time_us, self._timestamps.bounds
+        )
 
     async def _closed(self, left: WriterTask, slow_members_s: float = SLOW_MEMBERS_S) -> LedgerRecord:
         """Closes a fully confirmed ledger and returns its CLOSED record. Waits briefly for slow bookies."""

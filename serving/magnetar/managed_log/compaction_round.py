@@ -98,9 +98,6 @@ class Removable(Protocol):
     def is_due(self, floor: int, end_offset: int, size_bytes: int) -> bool:
         """Returns whether a removal is worth its cost, given the part of the log that cannot be trimmed."""
 
-    def blocker(self) -> str:
-        """Returns why no removal may start, or ""."""
-
     def choose(self, first_offset: int, end_offset: int) -> None:
         """Chooses the messages of the next removal from this range."""
 

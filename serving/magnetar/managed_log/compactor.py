@@ -320,7 +320,7 @@ class Compactor:
         one = Round(shard, self._reads, self._trimmer, rules, keys, purged_to)
         if purged_to:
             await self._trimmer.before_tombstone_removal(purged_to)
-            if rules.active is not None and self._parts.older.is_enabled():
+            if rules.active is not None:
                 partitions = self._parts.older.partitions
                 keys.spared = await partitions.needed_tombstones(shard.record, self._trimmer.read, purged_to)
         try:
@@ -394,15 +394,15 @@ class Compactor:
 
     def tick_removal(self, removable: Removable) -> None:
         """Starts a removal in the background if one is due. Call this every few seconds."""
-        if self._task is not None or not self._trimmer.may_trim or self._is_pausing() or removable.blocker():
+        if self._task is not None or not self._trimmer.may_trim or self._is_pausing():
             return
         if self._wants_removal(removable):
             self.is_due = True
             self._task = self._shard.spawn(partial(self._run, partial(self._remove, removable)))
 
     def removal_problem(self, removable: Removable) -> str:
-        """Returns why a removal that is due cannot start or keeps failing, or ""."""
-        problem = removable.blocker() or (self._problem if self._failures >= FAILURES_REPORTED else "")
+        """Returns why a removal that is due keeps failing, or ""."""
+        problem = self._problem if self._failures >= FAILURES_REPORTED else ""
         return problem if problem and self._wants_removal(removable) else ""
 
     def _wants_removal(self, removable: Removable) -> bool:

@@ -61,7 +61,6 @@ class CursorLedger:
     ) -> None:
         self._shard = shard
         self.table: CursorTable = replay.finish()
-        self.table.stores_returned = shard.stores_returned
         self.covered_offset = replay.covered_offset
         self.producer_snapshot = producer_snapshot
         self._on_stored = on_stored
@@ -212,7 +211,7 @@ class CursorLedger:
 
     async def _add_all(self, writer: WriterTask, payloads: Sequence[bytes]) -> bool:
         """Stores the payloads as consecutive entries. Returns False if the ledger was lost."""
-        time_us = self._shard.now_us() if self._shard.stores_cursor_times() else 0
+        time_us = self._shard.now_us()
         try:
             for payload in payloads:
                 if writer.in_flight_bytes >= self._shard.settings.max_in_flight_bytes:

@@ -525,11 +525,6 @@ class ManagedLog:
         if len(self._shard.record.inline_cursors) > self._shard.settings.inline_bytes:
             await shield(self._cursors.store_snapshot())
 
-    @property
-    def stores_returned(self) -> bool:
-        """Whether the delivery counts and delays of messages awaiting redelivery are stored durably."""
-        return self._shard.stores_returned()
-
     def time_us(self) -> int:
         """Returns the time that determines when delays expire.
 

@@ -84,7 +84,6 @@ class OlderValueSearch(Protocol):
 
     @property
     def partitions(self) -> PartitionSearch: ...
-    def is_enabled(self) -> bool: ...
     async def trim_ancestors(self, record: ShardRecord, spare_bytes: int) -> bool: ...
     async def before_unlinked_removal(self, record: ShardRecord, offset: int) -> None: ...
     async def former_peer(self, record: ShardRecord) -> bytes: ...
@@ -112,7 +111,7 @@ class CompactionParts:
 class MergeParts:
     """What logs need to merge their segments. `turn` is held during a merge and the pause that follows it."""
 
-    is_enabled: Callable[[], bool]
+    is_enabled: bool
     metrics: MergeMetrics
     turn: asyncio.Lock = field(default_factory=asyncio.Lock)
 
@@ -121,8 +120,7 @@ class MergeParts:
 class LogParts:
     """The dependencies that all logs of a broker share.
 
-    `stores_returned` returns whether all brokers can store delivery counts and delays. `counts_restores` returns
-    whether all brokers store a Kafka offset with the restores that preceded it. `newest_rules` returns a topic's
+    `newest_rules` returns a topic's
     retention rules as the broker last saw them, or None. It has no default, because a log without it would delete
     messages that a new policy keeps. Nor has `trusts_clock`, which permits deleting messages by their age.
     """
@@ -134,13 +132,9 @@ class LogParts:
     now_us: Callable[[], int]
     newest_rules: Callable[[str], RetentionRules | None]
     trusts_clock: Callable[[], bool]
-    stores_returned: Callable[[], bool] = lambda: True
-    stores_timestamps: Callable[[], bool] = lambda: True
     tier: TierParts | None = None
     compaction: CompactionParts | None = None
     tasks: Supervisor = field(default_factory=lambda: Supervisor(log))
-    counts_restores: Callable[[], bool] = lambda: True
-    stores_cursor_times: Callable[[], bool] = lambda: False
     merging: MergeParts | None = None
 
 
@@ -180,10 +174,6 @@ class OwnedShard:
         self.rewriting = asyncio.Lock()
         """Held while closed segments are replaced, because the record can link only one unfinished ledger."""
         self.trusts_clock = parts.trusts_clock
-        self.stores_timestamps = parts.stores_timestamps
-        self.stores_returned = parts.stores_returned
-        self.counts_restores = parts.counts_restores
-        self.stores_cursor_times = parts.stores_cursor_times
         self.released: Released | None = None
         self.closed_cursor: LedgerRecord | None = None
         """The CLOSED record of the cursor ledger, as the takeover found it or closed it."""

@@ -248,7 +248,7 @@ class _Plan:
     def end_restores(self) -> None:
         record = self.change.record
         # Each commit at an older coordinator seems to precede the restore, and would be lowered to the recorded end.
-        if (skips := unrecorded_skips(record)) and _ends_as_restored(record) and self._shard.counts_restores():
+        if (skips := unrecorded_skips(record)) and _ends_as_restored(record):
             record = replace(record, restored_ends=with_restore(record.restored_ends, skips))
         if record.restored_ends:
             self._apply(replace(record, restored_ends=with_recovery(record.restored_ends, self.end_offset)))

@@ -307,7 +307,7 @@ class Trimmer:
         parts, limit = self._shard.compaction, offset
         end = min(offset, self._no_tombstones_from)
         self._searched_to = max(self._searched_to, self._chain.log_start)
-        if self._may_have_ancestors and self._searched_to < end and parts is not None and parts.older.is_enabled():
+        if self._may_have_ancestors and self._searched_to < end and parts is not None:
             are_empty = await parts.older.trim_ancestors(self._shard.record, 0)
             # Evicted messages are searched only when the archive is trimmed (rule 6).
             may_read = not self._searched_to < self._chain.start_offset < offset

@@ -18,7 +18,7 @@ Rules:
 """
 
 import asyncio
-from collections.abc import Callable, Container, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from enum import Enum
 from itertools import islice
@@ -29,25 +29,22 @@ import structlog
 from magnetar.broker_api.api import BrokerApi
 from magnetar.broker_api.consuming import NAME_CHARACTERS_MAX, ShardConsumer, nacked_of, ranges_of
 from magnetar.catalog.errors import checked_name, not_owner, rpc_error_of, topic_name
-from magnetar.catalog.geo_roles import WrongRole, for_client
+from magnetar.catalog.geo_roles import WrongRole
 from magnetar.managed_log.errors import LogReleased
 from magnetar.metadata.model.codec import start_position_from_message
-from magnetar.metadata.model.levels import DELIVERY, GEO, KAFKA, LARGE_MESSAGES, LEASES, LIMITS
 from magnetar.native.handshake import handshake, violation
 from magnetar.native.outbox import Outbox
-from magnetar.native.parts import PARTS, BatchSlicer
+from magnetar.native.parts import BatchSlicer
 from magnetar.node.authorization import Resource, Rule
 from magnetar.node.rpc import GONE, RpcError, ServerStream, invalid_argument, parse, unavailable
-from magnetar.rpc.message_sizes import is_oversized
 from magnetar.runtime.shielding import shield
-from magnetar.shard.dispatch.dispatcher import Deliver, LoadedRun
+from magnetar.shard.dispatch.dispatcher import Deliver
 from magnetar.shard.dispatch.leases import LeaseAction
 from magnetar.shard.shard import ServedShard, check_tag
 from magnetar.shard.subscriptions.lease_requests import lease_request
 from magnetar.shard.subscriptions.queue_subscription import QueueSubscription
 from magnetar.shard.subscriptions.subscription import UNCONTROLLED, DeliveryMode, Subscription
 from magnetar.v1 import broker_pb2, common_pb2
-from magnetar.wire.batch import kafka_records_of
 from magnetar.wire.cursor_version import cursor_version
 from magnetar.wire.filters import filter_to_messages
 
@@ -100,7 +97,6 @@ class OpenConsumer:
     """
 
     __slots__ = (
-        "_is_outdated",
         "_session",
         "client",
         "handle",
@@ -130,7 +126,6 @@ class OpenConsumer:
         self.reads: Resource | None = None
         self.waiting: list[Callable[[], None]] = []
         self.last_ack: asyncio.Future[None] | None = None
-        self._is_outdated = False
 
     # --- called by the subscription or reader ---
 
@@ -143,50 +138,13 @@ class OpenConsumer:
         return self._session.holds_back(self.handle)
 
     def deliver(self, delivery: Deliver) -> None:
-        if not (self._session.reads_kafka_records and self._session.reads_large_batches):
-            run = delivery.batch
-            if not isinstance(run, LoadedRun):
-                if self._cannot_read(delivery):
-                    return
-            elif self._is_outdated or any(self._why_unreadable(part.data) for part in run.parts):
-                for one in delivery.singly():
-                    self.deliver(one)
-                return
         if self.source is not None:
-            if delivery.selection and (slicer := self._session.slicer) is not None:
+            if delivery.selection:
                 stored_bytes = delivery.batch.size_bytes
-                delivery = slicer.narrow(self.source.shard.shard_id, delivery)
+                delivery = self._session.slicer.narrow(self.source.shard.shard_id, delivery)
                 self.source.refund(stored_bytes - delivery.batch.size_bytes)
             self.source.shard.count_delivered(delivery.messages, delivery.batch.size_bytes)
         self._session.deliver(self.handle, delivery)
-
-    def _cannot_read(self, delivery: Deliver) -> bool:
-        """Returns whether delivery must stop because an older client cannot read the batch.
-
-        From the first such batch onward the consumer receives nothing, and it is closed with an error.
-        """
-        if not self._is_outdated and (which := self._why_unreadable(delivery.batch.data)):
-            self._is_outdated = True
-            asyncio.get_running_loop().call_soon(self._end_outdated, which)
-        return self._is_outdated
-
-    def _why_unreadable(self, batch: bytes | memoryview) -> str:
-        if not self._session.reads_kafka_records and kafka_records_of(batch) is not None:
-            return "Kafka clients published"
-        return (
-            "are in a batch of 8 MiB or more" if not self._session.reads_large_batches and is_oversized(batch) else ""
-        )
-
-    def _end_outdated(self, which: str) -> None:
-        if self.state is not OpenConsumerState.CLOSED:
-            self.close(taken=())
-            self._session.report_failed(
-                self,
-                RpcError(
-                    common_pb2.ERROR_REASON_UNSUPPORTED_VERSION,
-                    f"this client is too old to read the next messages, which {which}: upgrade it",
-                ),
-            )
 
     def acked_elsewhere(self, ranges: Sequence[Range]) -> None:
         acknowledged = [common_pb2.Range(start=start, end=end) for start, end in ranges]
@@ -199,8 +157,7 @@ class OpenConsumer:
         self._session.outbox.notify(broker_pb2.ConsumerNotice(handle=self.handle, consumer_count=consumers))
 
     def caught_up(self, offset: int) -> None:
-        if not self._is_outdated:  # Otherwise the client would move past the batch that it did not get.
-            self._session.outbox.caught_up(self.handle, offset)
+        self._session.outbox.caught_up(self.handle, offset)
 
     def activated(self, next_offset: int) -> None:
         self._session.outbox.activated(self.handle)
@@ -210,14 +167,13 @@ class OpenConsumer:
 
     @property
     def can_release(self) -> bool:
-        return self._session.can_release
+        return True
 
     def release(self, within_ms: int) -> None:
         self._session.outbox.notify(broker_pb2.ConsumerNotice(handle=self.handle, release_within_ms=within_ms))
 
     def end_of_shard(self, offset: int, seeks: int) -> None:
-        if not self._is_outdated:
-            self._session.outbox.end_of_shard(self.handle, offset, seeks)
+        self._session.outbox.end_of_shard(self.handle, offset, seeks)
 
     def sought(self, cursor_epoch: int, seeks: int, positions: int) -> None:
         notice = broker_pb2.ConsumerNotice(handle=self.handle, sought=cursor_epoch, seeks=seeks, positions=positions)
@@ -233,7 +189,7 @@ class OpenConsumer:
             # A client resends the acknowledgements that have no response. The standby would refuse them although they
             # were stored, so these responses go first.
             after = self.last_ack if isinstance(refused, WrongRole) else None
-            self._session.report_failed(self, for_client(refused, knows_geo=self._session.knows_geo), after)
+            self._session.report_failed(self, refused, after)
             for request in waiting:
                 request()
 
@@ -306,18 +262,12 @@ class OpenConsumer:
 class ConsumeSession:
     """The broker's side of one Consume stream. Implements the rules in the module docstring."""
 
-    def __init__(self, stream: ServerStream, broker: BrokerApi, slicer: BatchSlicer | None = None) -> None:
+    def __init__(self, stream: ServerStream, broker: BrokerApi, slicer: BatchSlicer) -> None:
         self.slicer = slicer
-        """None if the client accepts only whole batches."""
         self.outbox = Outbox(self._wake_writer, self._capacity_changed)
         self.metrics = broker.metrics
         self._stream = stream
         self._broker = broker
-        self.can_release = False
-        self.knows_geo = False
-        self._features: Container[str] = ()
-        self.reads_kafka_records = False
-        self.reads_large_batches = False
         self._client = ""
         self._cluster = ""
         # None marks a closed handle. Requests that are still in flight for it are dropped.
@@ -349,13 +299,6 @@ class ConsumeSession:
             return
         if not frame.HasField("hello") or len(frame.ListFields()) != 1:
             raise violation("the first frame of a stream must contain only the hello message")
-        self._features = {feature for feature in (LIMITS, LEASES) if feature in frame.hello.features}
-        self.can_release = DELIVERY in frame.hello.features
-        self.knows_geo = GEO in frame.hello.features
-        self.reads_kafka_records = KAFKA in frame.hello.features
-        self.reads_large_batches = LARGE_MESSAGES in frame.hello.features
-        if PARTS not in frame.hello.features:
-            self.slicer = None
         self._client = f"{frame.hello.name[:NAME_CHARACTERS_MAX]} {self._stream.peer}".strip()
         reply = broker_pb2.ConsumeResponse(hello=handshake(frame.hello, self._stream, self._broker))
         self._cluster = reply.hello.cluster
@@ -494,7 +437,7 @@ class ConsumeSession:
             durable = consumer.of_subscription().ack(
                 consumer, ack.floor, ranges_of(ack.ranges), seeks, positions, deferrable=ack.deferrable
             )
-        elif (refused := check_tag(ack.tag, self._broker.features)) is not None:
+        elif (refused := check_tag(ack.tag)) is not None:
             raise refused
         elif ack.floor or not ack.ranges:
             raise invalid_argument(
@@ -562,7 +505,7 @@ class ConsumeSession:
         consumer.release_timeout_ms, consumer.started_us = request.release_timeout_ms, request.started_us
         consumer.takes_leases = request.takes_leases
         consumer.reads = Resource(topic_name(request.topic), checked_name("subscription", request.subscription))
-        source = await self._broker.consuming.subscribe(self._stream, request, consumer, self._features)
+        source = await self._broker.consuming.subscribe(self._stream, request, consumer)
         consumer.opened(source)
         queue = None if source is None else source.subscription
         if request.HasField("consumer_count") and isinstance(queue, QueueSubscription) and queue.is_attached(consumer):
@@ -571,7 +514,7 @@ class ConsumeSession:
 
     async def _open_reader(self, consumer: OpenConsumer, request: broker_pb2.OpenReader) -> None:
         consumer.reads = Resource(topic_name(request.topic))
-        consumer.opened(await self._broker.consuming.open_reader(self._stream, request, consumer, self._features))
+        consumer.opened(await self._broker.consuming.open_reader(self._stream, request, consumer))
 
     def _check_permissions(self) -> None:
         """Closes the consumers that the client is no longer permitted to use, including any that are still opening."""

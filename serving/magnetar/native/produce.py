@@ -33,8 +33,6 @@ from magnetar.broker_api.api import BrokerApi
 from magnetar.broker_api.publishing import COLUMN_BYTES_MAX
 from magnetar.broker_api.turns import Turn
 from magnetar.catalog.errors import operation_refused, rpc_error_of, topic_name
-from magnetar.catalog.geo_roles import for_client
-from magnetar.metadata.model.levels import ELASTIC, GEO, LIMITS, SCHEDULE_SENDERS
 from magnetar.metadata.store import MetadataError
 from magnetar.native.handshake import PRODUCER_CHANGES_MAX, handshake, violation
 from magnetar.node.authorization import Resource, Rule
@@ -168,10 +166,6 @@ class OpenProducer:
 
     # --- called by the shard ---
 
-    @property
-    def older_client(self) -> str:
-        return self.session.older_client
-
     def opened(self, stored: LastStored) -> None:
         if self.state is OpenProducerState.OPENING:
             self.state = OpenProducerState.OPEN
@@ -202,7 +196,7 @@ class OpenProducer:
         if self.state is not OpenProducerState.CLOSED:
             self.respond_to_held()
             self.close()
-            self.session.report_failed(self, for_client(refused, knows_geo=self.session.knows_geo))
+            self.session.report_failed(self, refused)
 
     def pause(self) -> None:
         if self.state in (OpenProducerState.OPENING, OpenProducerState.OPEN):
@@ -274,7 +268,7 @@ class OpenProducer:
 
     def _hold_responses(self, window_bytes: int) -> HeldResponses:
         if self.held is None:
-            self.held = HeldResponses(self, window_bytes, knows_limits=self.session.knows_limits)
+            self.held = HeldResponses(self, window_bytes)
         return self.held
 
 
@@ -285,9 +279,6 @@ class ProduceSession:
     """
 
     def __init__(self, stream: ServerStream, broker: BrokerApi) -> None:
-        self.older_client = ""
-        self.knows_limits = False
-        self.knows_geo = False
         self.accounts = broker.accounts
         self._stream = stream
         self._broker = broker
@@ -314,9 +305,6 @@ class ProduceSession:
             return
         if hello.WhichOneof("frame") != "hello":
             raise violation("the first frame of a stream must contain only a hello")
-        self.older_client = "" if ELASTIC in hello.hello.features else self._stream.peer
-        self.knows_limits = LIMITS in hello.hello.features
-        self.knows_geo = GEO in hello.hello.features
         reply = broker_pb2.ProduceResponse(hello=handshake(hello.hello, self._stream, self._broker))
         await self._stream.write(reply.SerializeToString())
         self._stream.on_permissions_changed = self._check_permissions
@@ -453,7 +441,7 @@ class ProduceSession:
             if refused is not None:
                 self._refuse(producer, refused, header)
                 return
-            if SchedulerTask in shard.work and SCHEDULE_SENDERS in self._broker.features:
+            if SchedulerTask in shard.work:
                 data = with_sender(data, self._stream.caller.principal)
             producer.in_flight += 1
             producer.outstanding_bytes += len(data)
@@ -590,12 +578,12 @@ class ProduceSession:
             if is_limited and self.accounts.limited:
                 self._stream.check(Rule.PRODUCE, Resource(topic))  # The wait would reveal the namespace's traffic.
                 debt_s = partial(self.accounts.abandoned_debt_s, self._stream.caller, topic)
-                await wait_before_opening(producer, debt_s, knows_limits=self.knows_limits)
+                await wait_before_opening(producer, debt_s)
             shard = await self._publishing.prepare(self._stream, request)
             if producer.state is not OpenProducerState.OPENING:
                 return
             if is_limited:
-                producer.throttle = self.accounts.connect(self._stream.caller, topic, knows_limits=self.knows_limits)
+                producer.throttle = self.accounts.connect(self._stream.caller, topic)
             producer.tenant = topic.partition("/")[0]
             producer.shard = shard
             producer.window_bytes = self._publishing.window_bytes(WINDOW_BYTES_MIN, WINDOW_BYTES_MAX)

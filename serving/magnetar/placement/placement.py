@@ -40,7 +40,6 @@ class Placement:
     """One broker's part in taking over, handing off, balancing and resharding shards.
 
     Args:
-        may_reshard: Returns whether the feature level allows splits and merges.
         reshard: Executes a split or merge request as if an operator had sent it.
     """
 
@@ -59,7 +58,6 @@ class Placement:
         peers: Peers,
         metrics: BrokerMetrics,
         tasks: Supervisor,
-        may_reshard: Callable[[], bool],
         reshard: Callable[[SplitOrMergeRequest], Awaitable[object]],
         now_us: Callable[[], int],
         rng: random.Random,
@@ -92,7 +90,6 @@ class Placement:
             peers=peers,
             topics=topics,
             policies=topics.policies,
-            may_reshard=may_reshard,
             reshard=reshard,
             metrics=metrics,
             own_loads=self.balance_task.own_loads,

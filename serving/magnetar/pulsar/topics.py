@@ -21,7 +21,6 @@ from magnetar.broker_api.lookup import Client
 from magnetar.catalog.errors import operation_refused, topic_not_found
 from magnetar.catalog.partitions import CannotPartition, Partitions, partition_shards, used_by_kafka
 from magnetar.catalog.policy import is_automatic, policy_of
-from magnetar.metadata.model.levels import PULSAR
 from magnetar.metadata.model.records import AutoScaling, RetentionPolicy, TopicPurpose, TopicRecord
 from magnetar.node.authorization import Resource, Rule
 from magnetar.node.rpc import RpcError, unavailable
@@ -99,7 +98,6 @@ class Topics:
         self, client: Client, topic: str, *, may_create: bool = False, is_reader: bool = False
     ) -> TopicRecord:
         """Returns the record of a topic after applying rule 2. The caller checks permissions."""
-        self._check_level()
         may_create = (
             may_create and self._broker.authorizer.authorize(client.caller, Rule.PRODUCE, Resource(topic)) is None
         )
@@ -140,7 +138,6 @@ class Topics:
 
     async def create(self, client: Client, topic: str, partitions: int) -> TopicRecord:
         """Creates a topic, which is not partitioned if `partitions` is 0. The caller checks permissions."""
-        self._check_level()
         keeping = RetentionPolicy() if Name(topic).is_persistent else SHORT_LIFE
         settings = Partitions(keeping, exact_retention=False, is_partitioned=partitions > 0)
         return await self._broker.admin.partitions.create(topic, partitions or 1, settings, client.caller)
@@ -190,7 +187,6 @@ class Topics:
         """Returns None for a topic that its first use will create."""
         name = parse_name(text)
         client.check(rule, Resource(name.topic))
-        self._check_level()
         try:
             record = await self._catalog.get(name.topic)
         except RpcError as error:
@@ -210,12 +206,6 @@ class Topics:
             reason = f"the topic has no such partition (topic=`{name}` partitions=`{partition_count(record)}`)"
             raise Refusal(reason, ErrorCode.TOPIC_NOT_FOUND)
         return Partition(record, name, shards[max(name.partition, 0)])
-
-    def _check_level(self) -> None:
-        if PULSAR not in self._broker.features:
-            raise operation_refused(
-                "the cluster's feature level does not allow Pulsar's clients yet: run `magnetar cluster level --raise`"
-            )
 
     # --- commands ---
 

@@ -7,7 +7,6 @@ import structlog
 
 from magnetar.broker.broker import Broker
 from magnetar.metadata.cluster.last_seen import RENEWAL_S, LastSeenRecords
-from magnetar.metadata.model.levels import LAST_SEEN
 from magnetar.metadata.store import MetadataError
 from magnetar.node.lifecycle import Stack
 from magnetar.runtime.clock import wall_clock_us
@@ -23,16 +22,14 @@ async def keep_last_seen(broker: Broker, records: LastSeenRecords, parts: Stack)
     """Writes the record now and then regularly, and deletes it when `parts` is closed."""
 
     async def renew() -> None:
-        if LAST_SEEN in broker.features:
-            with suppress(MetadataError):  # Other tasks report an outage.
-                await records.renew(broker.settings.id, broker.address, wall_clock_us())
-                await records.forget_expired(wall_clock_us())
+        with suppress(MetadataError):  # Other tasks report an outage.
+            await records.renew(broker.settings.id, broker.address, wall_clock_us())
+            await records.forget_expired(wall_clock_us())
 
     async def shut_down() -> None:
-        if LAST_SEEN in broker.features:
-            with suppress(MetadataError, TimeoutError):
-                async with asyncio.timeout(SHUT_DOWN_S):
-                    await records.shut_down(broker.settings.id)
+        with suppress(MetadataError, TimeoutError):
+            async with asyncio.timeout(SHUT_DOWN_S):
+                await records.shut_down(broker.settings.id)
 
     tasks = Supervisor(log)
     parts.push("last seen", shut_down)

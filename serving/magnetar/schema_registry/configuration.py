@@ -2,7 +2,6 @@
 
 from collections.abc import Collection
 
-from magnetar.metadata.model.levels import SCHEMA_MODES, SCHEMAS
 from magnetar.metadata.model.schema_records import RegistryMode, SubjectSettings
 from magnetar.node.authorization import Resource, Rule
 from magnetar.node.rpc import Context
@@ -55,7 +54,6 @@ class Configuration:
         check_writable(subject, current)
         if subject and not is_unchanged:
             await self._replicated.check_changeable(subject)
-        await self._store.require(SCHEMA_MODES if values.normalize else SCHEMAS, "this setting cannot be changed")
         if not dry_run:
             await self._store.update_settings(subject, values, names)
 
@@ -80,9 +78,6 @@ class Configuration:
             subject = self._writable(context, subject)
         if subject and mode is not current:
             await self._replicated.check_changeable(subject)
-        if mode not in (None, RegistryMode.READWRITE):
-            await self._store.require(SCHEMA_MODES, "the mode cannot be changed")
-        await self._store.require(SCHEMAS, "the mode cannot be changed")
         await self._store.update_settings(subject, SubjectSettings(mode=mode), ["mode"])
 
     async def _has_versions(self, subject: str) -> bool:

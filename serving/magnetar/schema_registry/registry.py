@@ -9,7 +9,7 @@
 """
 
 import uuid
-from collections.abc import AsyncIterator, Collection, Container, Mapping, Sequence
+from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
@@ -17,7 +17,6 @@ from magnetar.auth.authorizer import AccessView
 from magnetar.catalog.errors import too_many_changes
 from magnetar.catalog.topic_cache import CAS_ATTEMPTS
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.model.levels import ESCAPED_NAMES, PULSAR, SCHEMA_MODES, SCHEMAS
 from magnetar.metadata.model.schema_records import (
     SCHEMA_ID_MAX,
     Compatibility,
@@ -38,7 +37,7 @@ from magnetar.schema_registry.identity import CheckedSchema, Match, guid_digest,
 from magnetar.schema_registry.permissions import SubjectPermissions, TenantsOf, isolated_tenants
 from magnetar.schema_registry.replicated import ReplicatedSubjects
 from magnetar.schema_registry.store import Change, SchemaStore
-from magnetar.schema_registry.subjects import PULSAR_CONTEXT, checked_subject, is_topic_name
+from magnetar.schema_registry.subjects import PULSAR_CONTEXT, checked_subject
 from magnetar.schema_registry.versions import (
     active,
     check_capacity,
@@ -66,8 +65,7 @@ class Registered:
 class SchemaRegistry:
     """The schema registry. Methods raise SchemaProblem, RpcError or MetadataUnavailable.
 
-    A `version` of 0 selects the latest version. `namespace` is the namespace that Kafka clients use. `enabled` holds
-    the features that may be used without reading the feature level.
+    A `version` of 0 selects the latest version. `namespace` is the namespace that Kafka clients use.
     """
 
     def __init__(
@@ -76,9 +74,8 @@ class SchemaRegistry:
         keyspace: Keyspace,
         namespace: str,
         tenants_of: TenantsOf = lambda _: None,
-        enabled: Container[str] = (),
     ) -> None:
-        self._store = SchemaStore(store, keyspace, enabled)
+        self._store = SchemaStore(store, keyspace)
         self._namespace = namespace
         self._checker = SchemaChecker(self._store)
         self._permissions = SubjectPermissions(self._store, namespace, tenants_of)
@@ -109,7 +106,6 @@ class SchemaRegistry:
         schema is compatible with the versions before it.
         """
         subject = self._permissions.check(context, Rule.PRODUCE, subject)
-        await self._require_level(subject)
         for _ in range(CAS_ATTEMPTS):
             change = await self._store.begin()
             checked = await self._checked(context, replace(schema, guid=""))
@@ -185,7 +181,6 @@ class SchemaRegistry:
         schema_id = wanted.schema_id
         if not 0 < schema_id < SCHEMA_ID_MAX or wanted.version > SCHEMA_ID_MAX:
             raise SchemaProblem(RegistryCode.INVALID_SCHEMA, f"ids and versions must be from 1 to {SCHEMA_ID_MAX - 1}")
-        await self._store.require(SCHEMA_MODES, "schemas cannot be imported")
         if not dry_run:
             await self._store.catch_up()
         check_writable(subject, await self._store.effective_settings(subject))
@@ -279,15 +274,6 @@ class SchemaRegistry:
             if number := await self._checker.find_version(checked, versions, match):
                 return await self.with_schema(subject, number, versions[number])
         raise SchemaProblem(RegistryCode.NO_SCHEMA, f"no version of the subject has this schema (subject=`{subject}`)")
-
-    async def _require_level(self, subject: str) -> None:
-        await self._store.require(SCHEMAS, "schemas cannot be registered")
-        if subject.startswith(PULSAR_CONTEXT):
-            await self._store.require(PULSAR, "Pulsar's schemas cannot be registered")
-            if "%" in subject:  # An older broker could no longer list the subjects.
-                await self._store.require(ESCAPED_NAMES, "a topic with this name cannot have schemas")
-        if not is_topic_name(subject, self._namespace):
-            await self._store.require(SCHEMA_MODES, "a subject that is not named after a topic cannot be used")
 
     async def _checked(self, context: Context, schema: SchemaRecord, *, with_deleted: bool = False) -> CheckedSchema:
         check_size(schema)

@@ -6,13 +6,11 @@ to reference a version while another broker deletes it.
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Container, Iterable, Mapping
+from collections.abc import AsyncIterator, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 
-from magnetar.catalog.errors import operation_refused
 from magnetar.catalog.updates import RecordUpdater
 from magnetar.metadata import listing
-from magnetar.metadata.cluster.feature_level import feature_blocker
 from magnetar.metadata.cluster.linearizable import compare_with_present
 from magnetar.metadata.model.codec import decode_counter, encode_counter
 from magnetar.metadata.model.keyspace import Keyspace
@@ -79,12 +77,10 @@ class EffectiveSettings:
 class SchemaStore:
     """The stored state of the registry. It checks no permissions. Methods raise MetadataUnavailable."""
 
-    def __init__(self, store: MetadataStore, keyspace: Keyspace, enabled: Container[str] = ()) -> None:
-        self._enabled = enabled
+    def __init__(self, store: MetadataStore, keyspace: Keyspace) -> None:
         self._store = store
         self._keyspace = keyspace
         self._records = SizedCache[int, SchemaRecord](CACHE_BYTES_MAX)
-        self._features: set[str] = set()
         self._revision = 0
         """The versions of a subject are never read from before this revision."""
 
@@ -92,13 +88,6 @@ class SchemaStore:
         """Makes `versions` reflect all earlier changes, including those of other brokers."""
         present = await compare_with_present(self._store, self._keyspace)
         self._revision = max(self._revision, present.revision)
-
-    async def require(self, feature: str, what: str) -> None:
-        """Raises RpcError unless the cluster's feature level, which never decreases, allows the feature."""
-        if feature not in self._features and feature not in self._enabled:
-            if blocker := await feature_blocker(self._store, self._keyspace, feature):
-                raise operation_refused(f"{what} yet: {blocker}")
-            self._features.add(feature)
 
     # --- schemas and versions ---
 

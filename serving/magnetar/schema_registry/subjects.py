@@ -40,14 +40,6 @@ def checked_subject(name: str, namespace: str) -> tuple[str, str]:
     return subject, f"{prefix}/{_NOT_IN_TOPICS.sub('_', last)[:NAME_LENGTH_MAX] or '_'}"
 
 
-def is_topic_name(subject: str, namespace: str) -> bool:
-    """Returns whether the subject maps to a topic without replacing characters.
-
-    Older brokers accept only such subjects.
-    """
-    return bool(_topic(_without_suffix(subject), namespace))
-
-
 def _without_suffix(subject: str) -> str:
     suffix = next((one for one in SUFFIXES if subject.endswith(one) and subject != one), "")
     return subject.removesuffix(suffix)

@@ -7,7 +7,7 @@ From then on, each group of batches that becomes durable is first added to the t
 
 import asyncio
 import math
-from collections.abc import Callable, Collection, Container, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from itertools import chain
 from typing import NamedTuple, Protocol
@@ -24,7 +24,6 @@ from magnetar.managed_log.log import ManagedLog
 from magnetar.managed_log.recovery import Inheritance
 from magnetar.managed_log.segments.cache import StoredEntry
 from magnetar.managed_log.segments.gaps import TaggedEntry
-from magnetar.metadata.model.levels import TRANSACTIONS
 from magnetar.metadata.model.records import LedgerRecord, Owner, ShardRecord, ShardState, TopicRecord
 from magnetar.node.rpc import RpcError, malformed, unavailable
 from magnetar.runtime.shielding import shield
@@ -78,9 +77,6 @@ class ProducerPort(Protocol):
     def epoch(self) -> int: ...
     @property
     def opening(self) -> int: ...
-    @property
-    def older_client(self) -> str:
-        """The client's address if the client does not support shard splits and merges, otherwise an empty string."""
 
     @property
     def is_scheduler(self) -> bool:
@@ -187,8 +183,6 @@ class ServedShard(SubscribedShard):
         if producers.frontiers.steps() or (self.is_sealed and LINK in shard_log.cursors):
             self.expiry.copies_end = shard_log.end_offset
         self.on_settle: list[Callable[[bytes], None]] = []
-        self._last_old_client = ""
-        self._old_client_left_at = -math.inf
         self._takes_openings = asyncio.Event()
         self._takes_openings.set()
         self._budget = budget
@@ -236,13 +230,6 @@ class ServedShard(SubscribedShard):
             self.log.keeping = rules
         if (over_quota := self.quota.admit()) is not None:
             raise over_quota
-        if self.log.record.parents and producer.older_client:
-            # The older client would resend batches that the parent shards have already stored.
-            raise RpcError(
-                common_pb2.ERROR_REASON_UNSUPPORTED_VERSION,
-                "this client does not support topics whose shards were split or merged: upgrade it "
-                f"(topic=`{self.topic}`)",
-            )
         try:
             opened = self.producers.open(producer.producer_id, producer.epoch, producer.opening, self._now_us())
         except StaleOpening as stale:
@@ -283,16 +270,6 @@ class ServedShard(SubscribedShard):
         problem = f"a Pulsar producer has exclusive access to the topic: close it first (topic=`{self.topic}`)"
         return unavailable(problem, retry_after_ms=TAKEN_RETRY_MS) if other.is_scheduler else fenced(problem)
 
-    def older_client(self, within_s: float = 0.0) -> str:
-        """Returns the address of a producing client that does not support splits and merges, or an empty string.
-
-        A client that stopped producing within the last `within_s` seconds also counts.
-        """
-        client = next((one for producer in self._open_producers if (one := producer.older_client)), "")
-        if client or asyncio.get_running_loop().time() - self._old_client_left_at >= within_s:
-            return client
-        return self._last_old_client
-
     async def may_open_producers(self, exclusive_epoch: int = 0) -> None:
         """Waits until the shard has applied a change of exclusive access, and any split or merge has been decided.
 
@@ -330,8 +307,6 @@ class ServedShard(SubscribedShard):
             return
         del self._open_producers[producer]
         self.note_activity()
-        if producer.older_client:
-            self._last_old_client, self._old_client_left_at = producer.older_client, asyncio.get_running_loop().time()
         self._budget.leave()
         self._waiting_openings.pop(producer.opening, None)
         self.producers.close(producer.producer_id, producer.opening)
@@ -728,17 +703,10 @@ def replay_producers(table: ProducerTable, entry: StoredEntry, shard: ShardRecor
     table.covered_offset = max(table.covered_offset, entry.end_offset)
 
 
-def check_tag(tag: bytes, features: Container[str]) -> RpcError | None:
+def check_tag(tag: bytes) -> RpcError | None:
     """Returns the error for a transaction tag in a client's request, or None if the tag may be stored."""
     if not is_tag(tag):
         return malformed(f"the transaction tag is malformed (bytes=`{len(tag)}`)")
-    if TRANSACTIONS not in features:
-        # The coordinator has issued an id, so it has probably learned of the new level before this broker has.
-        return unavailable(
-            "the cluster's feature level does not allow transactions yet: try again, or run `magnetar cluster level "
-            "--raise`",
-            retry_after_ms=TRANSACTIONS_RETRY_MS,
-        )
     return None
 
 

@@ -77,7 +77,6 @@ class StateLog:
     """
 
     is_scheduler = False
-    older_client = ""
     epoch = 0
 
     def __init__(

@@ -10,11 +10,9 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from functools import partial
 
-from magnetar.catalog.errors import RETRY_AFTER_MS, operation_refused
+from magnetar.catalog.errors import RETRY_AFTER_MS
 from magnetar.catalog.internal_topics import TRANSACTION_IDS
 from magnetar.catalog.topics import TopicCatalog
-from magnetar.metadata.cluster.feature_level import EnabledFeatures
-from magnetar.metadata.model.levels import TRANSACTIONS
 from magnetar.node.rpc import RpcError
 from magnetar.shard.shard import ServedShard
 from magnetar.transactions.id_shard import CoordinatorParts, IdShard
@@ -48,12 +46,10 @@ class Coordinator:
     def __init__(
         self,
         topics: TopicCatalog,
-        features: EnabledFeatures,
         open_shard: Callable[[str, int], Awaitable[ServedShard]],
         parts: CoordinatorParts,
     ) -> None:
         self._topics = topics
-        self._features = features
         self._open_shard = open_shard
         self._parts = parts
         self._shards: dict[int, IdShard] = {}
@@ -64,13 +60,6 @@ class Coordinator:
 
         Raises RpcError or MetadataUnavailable.
         """
-        if TRANSACTIONS not in self._features:
-            await self._features.read()
-        if TRANSACTIONS not in self._features:
-            raise operation_refused(
-                "transactions are not supported at the cluster's current feature level: raise the level with "
-                "`magnetar cluster level --raise`, after which the cluster cannot be downgraded"
-            )
         record = await self._topics.get_or_create_internal(TRANSACTION_IDS, SHARDS)
         return next(shard.shard_id for shard in record.shards if shard.first_slot <= slot <= shard.last_slot)
 

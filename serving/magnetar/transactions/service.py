@@ -25,7 +25,6 @@ from pyroaring import BitMap64
 
 from magnetar.catalog.errors import RETRY_AFTER_MS, operation_refused, topic_name
 from magnetar.catalog.topics import TopicCatalog
-from magnetar.metadata.cluster.feature_level import EnabledFeatures
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.records import TopicRecord
 from magnetar.metadata.store import MetadataStore
@@ -73,7 +72,6 @@ class TransactionBroker(Protocol):
 
     settings: BrokerSettings
     topics: TopicCatalog
-    features: EnabledFeatures
     view: ClusterView
     peers: Peers
     tasks: Supervisor
@@ -100,7 +98,7 @@ class Transactions(ShardFeature):
         self.participants = Participants(broker.shard, self.join, broker.tasks.group())
         self._settler = Settler(broker.settings.id, self.participants, broker.view, broker.peers, store, keyspace, rng)
         parts = CoordinatorParts(self._settler.settle, broker.next_opening, now_us, rng, self.metrics)
-        self.coordinator = Coordinator(broker.topics, broker.features, broker.shard, parts)
+        self.coordinator = Coordinator(broker.topics, broker.shard, parts)
         self.join_named = join_named
         self.metrics.open.set_function(lambda: self.coordinator.busy_count)
         self.metrics.oldest.set_function(self.participants.oldest_s)

@@ -14,7 +14,6 @@ from magnetar.metadata.cluster.feature_level import raise_level
 from magnetar.metadata.model.codec import decode_ledger
 from magnetar.metadata.model.keyspace import KeyKind
 from magnetar.metadata.model.levels import NEWEST_LEVEL
-from magnetar.metadata.store import Delete
 from magnetar.v1 import admin_pb2 as pb
 from magnetar.v1 import common_pb2, metadata_pb2
 from testing.broker_world import KEYSPACE, PATIENCE_S, TOPIC, Calls, Cluster, ProduceClient, batch, eventually, refusal
@@ -72,9 +71,6 @@ async def test_a_topic_goes_on_after_the_lasting_loss_of_two_disks(cluster: Clus
     looked = await recover(calls, ledger)
     assert (looked.needed, looked.entries, looked.lost_entries, looked.lost_messages) == (True, 3, 1, 6)
     assert looked.end_known
-    await cluster.store.inner.txn([], [Delete(KEYSPACE.level())])
-    assert "cluster level --raise" in (await refusal(recover(calls, ledger, accept_loss=True))).message
-    await raise_level(cluster.store, KEYSPACE, NEWEST_LEVEL)
     accepted = await recover(calls, ledger, accept_loss=True)
     assert accepted.state == metadata_pb2.LEDGER_STATE_CLOSED
     assert named not in " ".join((await health(calls)).problems)

@@ -5,13 +5,11 @@ import math
 
 import pytest
 
-from magnetar.client import InvalidArgument, NotAuthorized, OrderRefused, SubscriptionNotFound
+from magnetar.client import InvalidArgument, NotAuthorized, SubscriptionNotFound
 from magnetar.client import connect as open_client
-from magnetar.metadata.model.codec import encode_counter
-from magnetar.metadata.store import Put
 from magnetar.v1 import common_pb2
 from magnetar.v1 import controls_pb2 as pb
-from testing.broker_world import KEYSPACE, PATIENCE_S, TOPIC, refusal
+from testing.broker_world import PATIENCE_S, TOPIC, refusal
 from testing.shared_broker import shared
 
 __all__ = ["shared"]
@@ -94,23 +92,6 @@ async def test_the_right_to_consume_that_subscription_is_needed_and_changes_are_
         assert {entry["method"] for entry in shared.audited(principal=f"token:{holder}", decision="refused")} == {
             *REQUESTS
         }
-
-
-async def test_nothing_is_stored_below_the_feature_level(cluster, connect):
-    await cluster.store.txn([], [Put(KEYSPACE.level(), encode_counter(11))])
-    calls = connect(broker := await cluster.start_broker())
-    async with open_client(broker.address) as client:
-        await client.admin.topics.create(TOPIC)
-        await client.admin.subscriptions.create(TOPIC, "mail")
-        before = await cluster.store.get(KEYSPACE.subscription(TOPIC, "mail"))
-        for change in changes(client, "mail"):
-            with pytest.raises(OrderRefused, match="cannot be paused or limited"):
-                await change
-        for method in REQUESTS:
-            assert "cluster level --raise" in (await refused(calls, method)).message
-        with pytest.raises(OrderRefused, match=r"subscriptions\.other: .*cannot be paused or limited"):
-            await client.admin.definitions.plan({"topics": {"new": {"subscriptions": {"other": {"rate": 1}}}}})
-    assert await cluster.store.get(KEYSPACE.subscription(TOPIC, "mail")) == before
 
 
 async def test_the_broker_refuses_values_that_the_client_would_not_send(calls, client):

@@ -10,9 +10,8 @@ from magnetar.catalog.placement import CLUSTER
 from magnetar.client import BookieDescription, OrderRefused, connect
 from magnetar.console.views.servers import racks_sections
 from magnetar.ledger.placement.replication import Replication
-from magnetar.metadata.model.codec import decode_bookie, encode_counter
+from magnetar.metadata.model.codec import decode_bookie
 from magnetar.metadata.model.records import BookieState, Replicas
-from magnetar.metadata.store import Put
 from testing.broker_world import Cluster
 from testing.snapshots import bookie
 
@@ -98,12 +97,9 @@ async def test_a_cordon_outlasts_a_restart_and_ends_with_the_decommission(cluste
     assert not (await cluster.store.range(cluster.keyspace.cordons_prefix())).items
 
 
-async def test_a_cordon_needs_a_known_bookie_and_the_feature_level(cluster):
+async def test_a_cordon_needs_a_known_bookie(cluster):
     with pytest.raises(OrderRefused, match="no such bookie"):
         await cluster.user.admin.bookies.cordon("nobody")
-    await cluster.store.txn([], [Put(cluster.keyspace.level(), encode_counter(11))])
-    with pytest.raises(OrderRefused, match="cluster level --raise"):
-        await cluster.user.admin.bookies.cordon("a1")
 
 
 @pytest.mark.parametrize(

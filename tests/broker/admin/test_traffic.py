@@ -21,11 +21,6 @@ def test_the_shards_of_a_topic_and_a_subscription_are_added_up() -> None:
     assert [(one.messages, one.bytes, one.oldest_age_s) for one in found.behind] == [(4, 6, 9)]
 
 
-def test_a_broker_of_an_older_version_reports_no_topics() -> None:
-    found = traffic_of([pb.ShardLoad(shard_id=7, bytes_per_s=8), pb.ShardLoad(topic="a", bytes_per_s=1)], [], 9)
-    assert (found.total.bytes_per_s, [one.topic for one in found.topics]) == (9, ["a"])
-
-
 async def test_traffic_and_backlogs_of_a_real_broker(broker: Broker) -> None:
     async with connect(broker.address, timeout=PATIENCE_S) as client:
         await client.admin.topics.create("mails")

@@ -13,32 +13,28 @@ MONTH = 30 * 86_400 * SECOND
 NOW = 600 * MONTH
 
 
-def compared(own: int, bookies: list[int], silent: int = 0, too_old: int = 0) -> ClockCheck:
+def compared(own: int, bookies: list[int], silent: int = 0) -> ClockCheck:
     check = ClockCheck(60 * SECOND)
     readings = {f"k{n}": Reading(NOW + offset, NOW + offset) for n, offset in enumerate(bookies)}
-    check.compare(readings, silent, too_old, NOW + own, 0)
+    check.compare(readings, silent, NOW + own, 0)
     return check
 
 
 @pytest.mark.parametrize(
-    ("own", "bookies", "silent", "too_old", "is_trusted", "stamp"),
+    ("own", "bookies", "silent", "is_trusted", "stamp"),
     [
-        (SECOND, [0, 0, 0], 0, 0, True, SECOND),
-        (0, [0, 0, MONTH], 0, 0, True, 0),
-        (MONTH, [0, 0, 0], 0, 0, False, 0),
-        (-MONTH, [0, 0, 0], 0, 0, False, 0),
-        (MONTH, [MONTH, 0, 0], 0, 0, False, MONTH),
-        (MONTH, [MONTH], 2, 0, False, MONTH),
-        (-MONTH, [0], 0, 0, False, 0),
-        (0, [], 3, 0, False, 0),
-        (0, [], 1, 2, True, 0),
-        (MONTH, [0], 0, 2, False, MONTH),
+        (SECOND, [0, 0, 0], 0, True, SECOND),
+        (0, [0, 0, MONTH], 0, True, 0),
+        (MONTH, [0, 0, 0], 0, False, 0),
+        (-MONTH, [0, 0, 0], 0, False, 0),
+        (MONTH, [MONTH, 0, 0], 0, False, MONTH),
+        (MONTH, [MONTH], 2, False, MONTH),
+        (-MONTH, [0], 0, False, 0),
+        (0, [], 3, False, 0),
     ],
 )
-def test_a_clock_needs_a_majority(
-    own: int, bookies: list[int], silent: int, too_old: int, is_trusted: bool, stamp: int
-) -> None:
-    check = compared(own, bookies, silent, too_old)
+def test_a_clock_needs_a_majority(own: int, bookies: list[int], silent: int, is_trusted: bool, stamp: int) -> None:
+    check = compared(own, bookies, silent)
     assert (check.is_trusted(NOW + own, 0), check.time_us(NOW + own, 0)) == (is_trusted, NOW + stamp)
 
 

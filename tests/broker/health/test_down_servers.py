@@ -2,14 +2,11 @@
 
 from types import SimpleNamespace
 
-import pytest
-
 from magnetar.broker.health.checks import Findings, commands_in
 from magnetar.broker.health.down_servers import down_servers
 from magnetar.metadata.cluster.last_seen import REMEMBERED_S, LastSeenRecords
 from magnetar.metadata.model.codec import encode_loss
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.model.levels import LAST_SEEN
 from magnetar.metadata.model.records import Loss, Owner
 from magnetar.metadata.store import Put
 from magnetar.node.lifecycle import Stack
@@ -63,11 +60,10 @@ async def test_a_repaired_bookie_is_a_notice_for_a_day_and_a_drained_one_is_not(
         assert ([one.id for one in down], notices) == (["holding"], [])
 
 
-@pytest.mark.parametrize("features", [(), (LAST_SEEN,)])
-async def test_a_broker_keeps_its_record_while_it_runs_if_the_feature_level_allows_that(features):
+async def test_a_broker_keeps_its_record_while_it_runs():
     async with MemoryStore() as store:
-        broker, parts = SimpleNamespace(settings=SimpleNamespace(id="b"), address="b:1", features=features), Stack()
+        broker, parts = SimpleNamespace(settings=SimpleNamespace(id="b"), address="b:1"), Stack()
         await keep_last_seen(broker, LastSeenRecords(store, KEYS), parts)
-        assert len((await store.range(KEYS.root)).items) == len(features)
+        assert len((await store.range(KEYS.root)).items) == 1
         await parts.close()
         assert not (await store.range(KEYS.root)).items

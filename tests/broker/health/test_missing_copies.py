@@ -16,9 +16,9 @@ from magnetar.kafka.protocol.apis import ApiKey
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.managed_log.segments.cache import ReadCache
 from magnetar.metadata.cluster.feature_level import raise_level
-from magnetar.metadata.model.codec import decode_ledger, decode_shard, encode_counter
+from magnetar.metadata.model.codec import decode_ledger, decode_shard
 from magnetar.metadata.model.keyspace import KeyKind
-from magnetar.metadata.model.levels import ADDED_COPIES, FEATURE_LEVELS, NEWEST_LEVEL
+from magnetar.metadata.model.levels import NEWEST_LEVEL
 from magnetar.metadata.model.records import LedgerPurpose
 from magnetar.metadata.store import Put
 from magnetar.repair.audit import NO_OUTSIDER
@@ -157,16 +157,11 @@ async def test_each_remedy_leads_to_the_next_until_the_copies_exist(single):
         [notice] = await single.notices()
         return notice
 
-    older = encode_counter(FEATURE_LEVELS[ADDED_COPIES] - 1)
-    await single.store.txn([], [Put(single.keyspace.level(), older)])
     await single.restart()
     await single.admin.rebalance.auto(enabled=False)
     assert "start more bookies" in await remedy()
     await single.add_bookies(3)
     await eventually(lambda: len(single._directories[-1].registered()) == 3)
-    assert "`magnetar cluster level --raise`" in await remedy()
-    assert not (await single.admin.rebalance.plan()).moves
-    await single.admin.cluster.raise_level()
     assert "`magnetar rebalance auto --on`" in await remedy()
     await single.admin.rebalance.auto(enabled=True, delay=0.1)
     assert "automatic balancing adds the copies" in await remedy()

@@ -20,8 +20,6 @@ from magnetar.broker.broker import Broker
 from magnetar.client import EARLIEST, DeadLetter, NotAuthenticated, NotAuthorized, OrderRefused, connect
 from magnetar.kafka.protocol.apis import KafkaConnection
 from magnetar.metadata.model.access_codec import encode_token
-from magnetar.metadata.model.codec import encode_counter
-from magnetar.metadata.model.levels import FEATURE_LEVELS, VIEW
 from magnetar.metadata.store import Delete, Operation, Put
 from magnetar.node.authorization import Rule
 from magnetar.node.certificates import KeyPair, new_authority
@@ -236,14 +234,6 @@ async def test_view_is_enough_to_export_everything_but_the_grants(
             await viewer.admin.definitions.export()
         with pytest.raises(NotAuthorized):
             await viewer.admin.topics.policy("a/b/c", ttl="1h")
-
-
-async def test_view_is_granted_once_no_older_version_can_come_back(operator: Person, cluster: Cluster) -> None:
-    """It could not read the grant when it is changed."""
-    await cluster.store.txn([], [Put(KEYSPACE.level(), encode_counter(FEATURE_LEVELS[VIEW] - 1))])
-    error = await refused(operator.grant("token:eve", "*/*/*", pb.ACTION_VIEW))
-    assert "view permission cannot be granted yet: the cluster's feature level is 5" in error.message
-    assert "`magnetar cluster level --raise`" in error.message
 
 
 async def test_grants_add_up_and_are_taken_away_again(operator: Person) -> None:

@@ -33,7 +33,7 @@ CERTIFICATES = (OPERATOR, BROKER, BOOKIE, METADATA)
 
 WHO_MAY: dict[frozenset[str], str] = {
     frozenset({PRODUCE, CONSUME, ADMIN, OPERATOR, BROKER}): """
-        Resolve ResolveTopics FollowLayouts WatchLayout WatchTopics InitTransaction EndTransaction
+        Resolve ResolveTopics FollowLayouts WatchTopics InitTransaction EndTransaction
         """,
     frozenset({PRODUCE, CONSUME, ADMIN, VIEW, OPERATE, OPERATOR}): """
         DescribeTopic ListTopics ListSubscriptions SearchSubscriptions ClusterLevel

@@ -202,9 +202,10 @@ async def test_a_cold_partition_does_not_delay_the_others_in_a_fetch(tiered, mon
 
 @pytest.mark.slow
 @pytest.mark.parametrize("has_bounds", [True, False])
-async def test_lookups_by_timestamp_are_exact_and_read_few_objects(tiered, has_bounds):
+async def test_lookups_by_timestamp_are_exact_and_read_few_objects(tiered, has_bounds, monkeypatch):
     rng, times, log = random.Random(1), [], await tiered.log()
-    log._shard.stores_timestamps = lambda: has_bounds
+    if not has_bounds:  # As in the segments of older versions.
+        monkeypatch.setattr(type(log._appender._timestamps), "bounds", property(lambda _: None))
     reader = KafkaReader(tiered.broker)
     for number in range(70):
         times += [1 << 50 if number == 2 else 1000 + number * 10 + rng.randint(-40, 40) for _ in range(2)]

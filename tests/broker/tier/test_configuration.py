@@ -8,10 +8,8 @@ from aiokafka.admin import AIOKafkaAdminClient, NewTopic
 from aiokafka.admin.config_resource import ConfigResource
 
 from magnetar.client import InvalidArgument, OrderRefused
-from magnetar.metadata.model.codec import encode_counter
-from magnetar.metadata.store import Put
 from magnetar.tier.store import StoreUnavailable
-from testing.broker_world import KEYSPACE, TOPIC, eventually
+from testing.broker_world import TOPIC, eventually
 from testing.tier_world import DAY_US, URL, Bucket
 
 
@@ -37,10 +35,6 @@ async def test_bad_locations_and_policies_are_refused(without_store):
     await tier.set(URL, dry_run=True)
     for call in (without_store.policy(offload_after=0), tier.offload(TOPIC), tier.pause()):
         with pytest.raises(OrderRefused, match="magnetar tier set"):
-            await call
-    await without_store.store.txn([], [Put(KEYSPACE.level(), encode_counter(6))])
-    for call in (tier.set(URL), without_store.policy(local_bytes=1)):
-        with pytest.raises(OrderRefused, match="level"):
             await call
     assert ((await tier.status()).state, without_store.bucket.objects) == ("unset", {})
 

@@ -3,17 +3,18 @@
 import asyncio
 from collections import defaultdict
 from collections.abc import AsyncIterator
+from unittest.mock import Mock
 
 import pytest
 
 from magnetar.broker.broker import Broker
 from magnetar.catalog import layout
+from magnetar.catalog.layout import CannotReshard
 from magnetar.client import EARLIEST, Client, connect
 from magnetar.metadata.model.records import ReshardKind, ShardState, TopicRecord
-from magnetar.metadata.store import Delete
 from magnetar.placement.balancing import loads
 from magnetar.placement.resharding import autoscale
-from testing.broker_world import KEYSPACE, PATIENCE_S, TOPIC, Cluster, eventually
+from testing.broker_world import PATIENCE_S, TOPIC, Cluster, eventually
 
 KEYS = 16
 EACH = 200
@@ -123,26 +124,20 @@ async def test_the_health_of_the_cluster_says_why_a_busy_shard_was_not_split(
     async with connect(broker.address, timeout=PATIENCE_S) as client:
         await publish(client, 0)
         await client.admin.topics.policy(TOPIC, split_above=1)
-        shard = await broker.shard(TOPIC, (await record_of(broker)).shards[0].shard_id)
-        monkeypatch.setattr(type(shard), "older_client", lambda shard, within_s: "ipv4:192.0.2.1:5")
+        refuse = Mock(side_effect=CannotReshard("the shard has too much state"))
+        monkeypatch.setattr("magnetar.placement.resharding.reshard_task._check_usable", refuse)
         for _ in range(2):  # Refused, and then left out for a while.
             await broker.placement.autoscale_task.round()
             [notice] = (await client.admin.cluster.health()).notices
-            assert "upgrade that client first (client=`ipv4:192.0.2.1:5`" in notice
+            assert "the shard has too much state" in notice
 
 
-async def test_nothing_is_cut_before_the_level_allows_it_or_where_a_user_chose_the_shards(cluster: Cluster) -> None:
-    await cluster.store.txn([], [Delete(KEYSPACE.level())])
+async def test_nothing_is_cut_where_a_user_chose_the_shards(cluster: Cluster) -> None:
     broker = await cluster.start_broker()
     async with connect(broker.address, timeout=PATIENCE_S) as client:
         await client.admin.topics.create(TOPIC, shards=2)
         await publish(client, 0)
-        await client.admin.topics.policy(TOPIC, auto="on", split_above=1)
-        await broker.placement.autoscale_task.round()
-        assert (await record_of(broker)).cuts == ()
-        await client.admin.cluster.raise_level()
-        await broker.features.read()
-        await client.admin.topics.policy(TOPIC, unset=["auto"])
+        await client.admin.topics.policy(TOPIC, split_above=1)
         await broker.placement.autoscale_task.round()
         assert (await record_of(broker)).cuts == ()
         await client.admin.topics.policy(TOPIC, auto="on")

@@ -8,7 +8,7 @@ import pytest
 
 from magnetar.broker.topics import following, lookup
 from magnetar.client import EARLIEST, ClusterUnavailable, TopicNotFound, connect
-from magnetar.client._transport import bootstrap, bulk_lookups, layout_feed
+from magnetar.client._transport import bulk_lookups, layout_feed
 from magnetar.client._transport.reconnect import ShardLink
 from magnetar.client._transport.rpc import GrpcRpc
 from magnetar.node.authorization import Authorizer
@@ -153,7 +153,7 @@ async def test_many_topics_and_a_failover_take_few_calls(cluster, sent):
         receipts = await asyncio.gather(*(producer.send(b"1") for producer in producers))
         assert {receipt.offset for receipt in receipts} == {1}
         await eventually(lambda: b._resolver._listeners == 150)
-        assert (len(b._resolver._followers), sent["WatchLayout"]) == (1, 0)
+        assert len(b._resolver._followers) == 1
         assert sent["Produce"] < 20
         # How often the waiting producers ask depends on how long the takeover lasts.
         assert sent["Resolve"] < 75
@@ -176,21 +176,6 @@ async def test_an_idle_consumer_leaves_a_frozen_broker_that_also_pushed_its_layo
             assert (await c.receive(PATIENCE_S)).payload == b"after"
         finally:
             await frozen.ports.close(0)
-
-
-async def test_older_brokers_are_watched_topic_by_topic_until_they_are_upgraded(broker, sent, monkeypatch):
-    sent.unknown = {"ResolveTopics", "FollowLayouts"}
-    monkeypatch.setattr(layout_feed, "OLD_BROKERS_S", 0.05)
-    monkeypatch.setattr(bootstrap, "SILENCE_S_MAX", PATIENCE_S)  # A silent broker is checked with another bulk call.
-    count = 2 * bulk_lookups.ALONE_MAX
-    async with connect(broker.address) as client, AsyncExitStack() as stack:
-        for producer in await open_all(stack, map(client.producer, names(count))):
-            await producer.send(b"0")
-        assert sent["ResolveTopics"] == 1
-        await eventually(lambda: len(broker._resolver._watches) == count)
-        sent.unknown = set()
-        await eventually(lambda: not broker._resolver._watches and broker._resolver._listeners == count)
-    await eventually(lambda: not broker._resolver._followers)
 
 
 async def test_bulk_lookups_return_the_last_known_layouts_during_an_outage(cluster, broker, sent):

@@ -16,7 +16,6 @@ from magnetar.client import (
     DeadLetter,
     IdempotencyKeyReused,
     InvalidArgument,
-    OrderRefused,
     QuotaExceeded,
     connect,
     sync,
@@ -24,13 +23,11 @@ from magnetar.client import (
 from magnetar.client._producer.shard_producer import ShardProducer
 from magnetar.client._transport import reconnect
 from magnetar.managed_log.log import ManagedLog
-from magnetar.metadata.model.codec import encode_counter
-from magnetar.metadata.store import Put
 from magnetar.node.rpc import unavailable
 from magnetar.shard.producers import idempotency as tables
 from magnetar.shard.scheduling import scheduler_task
 from magnetar.v1 import broker_pb2
-from testing.broker_world import KEYSPACE, PATIENCE_S, eventually, sampled
+from testing.broker_world import PATIENCE_S, eventually, sampled
 
 TOPIC = "public/default/orders"
 MINUTE_US = 60_000_000
@@ -358,25 +355,6 @@ async def test_invalid_uses_are_refused(client):
             async with client.transaction() as tx:
                 tx.send(producer, b"", idempotency_key="a")
     assert await stored(client) == {}
-
-
-@pytest.mark.parametrize("cause", ["feature level", "older version"])
-async def test_without_support_only_the_messages_with_keys_fail(cluster, monkeypatch, cause):
-    if cause == "feature level":
-        await cluster.store.txn([], [Put(KEYSPACE.level(), encode_counter(8))])
-    else:
-        opened = ShardProducer.opened
-        monkeypatch.setattr(
-            ShardProducer, "opened", lambda self, m: opened(self, m.ClearField("checks_idempotency_keys") or m)
-        )
-    async with connect((await cluster.start_broker()).address) as client, client.producer(TOPIC) as producer:
-        keyed, plain = producer.send_nowait(b"keyed", idempotency_key="a"), producer.send_nowait(b"plain", key="k")
-        with pytest.raises(OrderRefused, match=cause):
-            await keyed
-        assert {await plain: "plain"} == await stored(client)
-        if cause == "feature level":
-            with pytest.raises(OrderRefused, match="idempotency_window cannot be set yet"):
-                await client.admin.topics.policy(TOPIC, idempotency_window="1h")
 
 
 async def test_a_topic_without_keys_has_neither_a_table_nor_a_task(broker, client):

@@ -62,7 +62,7 @@ async def test_a_watch_reports_owners_and_the_deletion_of_the_topic(
     await broker.shard(TOPIC, layout.shards[1].shard_id)
     assert await watch.owners() == ["", broker.address]
     await calls.admin("DeleteTopic", admin_pb2.DeleteTopicRequest(topic=TOPIC), admin_pb2.DeleteTopicResponse)
-    assert (await watch.error()).reason == common_pb2.ERROR_REASON_TOPIC_NOT_FOUND
+    assert await watch.missing() == [TOPIC]
 
 
 async def test_clients_that_ask_for_many_shards_at_the_same_time_share_a_layout_until_it_changes(
@@ -84,16 +84,13 @@ async def test_clients_that_ask_for_many_shards_at_the_same_time_share_a_layout_
     assert (await calls.resolve()).shards[1].owner == broker.address
 
 
-async def test_a_watch_of_a_missing_topic_is_refused_and_a_cancelled_one_is_removed(
-    broker: Broker, calls: Calls
-) -> None:
-    assert (await LayoutWatch(calls, "none").error()).reason == common_pb2.ERROR_REASON_TOPIC_NOT_FOUND
+async def test_a_watch_that_is_cancelled_is_removed(broker: Broker, calls: Calls) -> None:
     await calls.resolve()
     watch = LayoutWatch(calls)
     await watch.next()
     watch.cancel()
     resolver = broker._resolver
-    await eventually(lambda: not resolver._by_topic and not resolver._topic_of and not resolver._watches)
+    await eventually(lambda: not resolver._by_topic and not resolver._topic_of and not resolver._followers)
 
 
 async def test_watches_of_one_topic_share_what_is_known_of_its_shards(broker: Broker, calls: Calls) -> None:

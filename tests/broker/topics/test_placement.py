@@ -14,9 +14,7 @@ from magnetar.bookie.storage.cookies import BookieStartError
 from magnetar.client import EARLIEST, LATEST, Client
 from magnetar.client.errors import InvalidArgument, OrderRefused
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
-from magnetar.metadata.model.codec import encode_bookie, encode_counter
-from magnetar.metadata.model.records import BookieRegistration, LedgerPurpose, LedgerRecord, LedgerState
-from magnetar.metadata.store import Delete, Put
+from magnetar.metadata.model.records import LedgerPurpose, LedgerRecord, LedgerState
 from testing.broker_world import PATIENCE_S, TOPIC, Cluster
 
 
@@ -253,23 +251,6 @@ async def test_a_rack_that_a_strict_topic_needs_is_neither_drained_nor_renamed(t
             with pytest.raises(BookieStartError, match="being in rack `c`"):
                 await cluster.start_bookie("c1", {"rack": rack})
         await cluster.join("c1")
-
-
-async def test_an_older_bookie_blocks_the_feature_level_and_placement_policies(tmp_path: Path) -> None:
-    async with started(tmp_path, "a1 b1 c1") as (cluster, client):
-        keys = cluster.keyspace
-        await cluster.store.txn([], [Put(keys.bookie("old"), encode_bookie(BookieRegistration("old", "")))])
-        with pytest.raises(OrderRefused, match="bookie old runs an older version"):
-            await client.admin.topics.policy(TOPIC, racks="strict")
-        assert any("bookie old runs a version" in text for text in (await client.admin.cluster.health()).problems)
-        await cluster.store.txn([], [Put(keys.level(), encode_counter(5))])
-        level = await client.admin.cluster.raise_level()
-        assert (level.level, level.outdated, level.outdated_bookies) == (6, (), ("old",))
-        with pytest.raises(OrderRefused, match="upgrade these bookies first"):
-            await client.admin.cluster.raise_level()
-        await cluster.store.txn([], [Delete(keys.bookie("old"))])
-        with pytest.raises(OrderRefused, match="level is 6"):
-            await client.admin.topics.policy(TOPIC, replicas="2/2/2")
 
 
 async def test_a_broker_reads_from_its_own_rack_unless_that_bookie_fails(tmp_path: Path) -> None:

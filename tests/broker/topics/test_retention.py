@@ -18,18 +18,15 @@ from magnetar.client import (
     Client,
     ClusterUnavailable,
     InvalidArgument,
-    OrderRefused,
     QuotaExceeded,
     connect,
 )
 from magnetar.managed_log.segments.retention import RetentionRules
-from magnetar.metadata.model.codec import encode_counter
 from magnetar.metadata.model.records import Anchor, SubscriptionType
-from magnetar.metadata.store import Put
 from magnetar.shard.shard import ServedShard
 from magnetar.shard.subscriptions.retention import backlog_quota
 from magnetar.shard.subscriptions.shard_subscriptions import UNUSED_AFTER_S
-from testing.broker_world import KEYSPACE, PATIENCE_S, Cluster, eventually, sampled
+from testing.broker_world import PATIENCE_S, Cluster, eventually, sampled
 
 DAY_US = 24 * 3600 * 1_000_000
 PAYLOADS = [b"a", b"b", b"c"]
@@ -72,15 +69,6 @@ async def followed(broker: Broker, topic: str, shard: ServedShard | None = None)
         [shard] = broker.served.of_topic(f"public/default/{topic}")
     await shard.follow_policy()
     return shard
-
-
-async def test_what_topics_keep_cannot_be_set_before_all_brokers_know_it(cluster: Cluster, broker: Broker) -> None:
-    await cluster.store.txn([], [Put(KEYSPACE.level(), encode_counter(2))])
-    async with connect(broker.address, timeout=PATIENCE_S) as client:
-        with pytest.raises(OrderRefused, match="magnetar cluster level --raise"):
-            await client.admin.cluster.policy(retention=5)
-        await client.admin.cluster.raise_level()
-        assert (await client.admin.cluster.policy(retention=5)).retention == timedelta(seconds=5)
 
 
 async def test_acknowledged_messages_stay_where_a_policy_says_so_also_at_a_new_owner(

@@ -33,14 +33,13 @@ from magnetar.client import (
 from magnetar.client._producer.router import Router
 from magnetar.client._producer.scheduled import ScheduledSends
 from magnetar.client._transport.broker_error import BrokerError
-from magnetar.metadata.store import Delete
 from magnetar.placement.shard_table import ServingState
 from magnetar.roles.schedule_client import schedule_client
 from magnetar.shard.scheduling import finished_messages, scheduler_task
 from magnetar.shard.scheduling.scheduler import ScheduledMessage
 from magnetar.shard.scheduling.scheduler_task import SchedulerTask
 from magnetar.wire.names import DUE_PROPERTY
-from testing.broker_world import KEYSPACE, PATIENCE_S, Calls, Cluster, ProduceClient, batch, eventually, sampled
+from testing.broker_world import PATIENCE_S, Calls, Cluster, ProduceClient, batch, eventually, sampled
 from testing.sparse_schedules import resume_move, rewrite
 from testing.timeouts import quotas_reported_early
 
@@ -351,15 +350,13 @@ async def test_a_sparse_schedule_frees_its_space_and_keeps_the_ids_and_the_order
     assert [one.original_id for one in found] == ids
 
 
-@pytest.mark.parametrize("cause", ["cluster level --raise", "bookies did not respond"])
 async def test_the_health_check_reports_a_sparse_schedule_that_cannot_free_its_space(
-    broker: Broker, client: Client, monkeypatch: pytest.MonkeyPatch, cause: str
+    broker: Broker, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with client.producer("orders") as producer:
         ids = [await producer.send(b"", deliver_after="1h") for _ in range(2)]
         assert await producer.cancel(ids[1])
     log = broker.served.get(ids[0].shard).log
-    monkeypatch.setattr(log.removable, "_is_enabled", lambda: "level" not in cause)
     monkeypatch.setattr("magnetar.managed_log.compactor.Removal.rewrite_all", AsyncMock(side_effect=TimeoutError))
     monkeypatch.setattr("magnetar.managed_log.compactor.FAILURES_REPORTED", 1)
     assert not broker.policy_notices.notices()
@@ -368,7 +365,8 @@ async def test_the_health_check_reports_a_sparse_schedule_that_cannot_free_its_s
     await log.trim()
     await eventually(broker.policy_notices.notices)
     assert any(
-        "orders.later" in one and cause in one for one in (await client.admin.cluster.health(fresh=True)).notices
+        "orders.later" in one and "bookies did not respond" in one
+        for one in (await client.admin.cluster.health(fresh=True)).notices
     )
 
 
@@ -670,8 +668,7 @@ async def test_a_message_with_a_sequence_that_failed_with_its_schedule_is_not_pa
         assert [(await producer.send(b"x", sequence=n, deliver_after=hour)).offset for n in (1, 2)] == [0, 1]
 
 
-async def test_times_that_cannot_be_and_clusters_that_are_too_old_are_refused(cluster: Cluster) -> None:
-    await cluster.store.txn([], [Delete(KEYSPACE.level())])
+async def test_times_that_cannot_be_are_refused(cluster: Cluster) -> None:
     broker = await cluster.start_broker()
     async with connect(broker.address) as client, client.producer("orders") as producer:
         now = datetime.now(UTC)
@@ -685,10 +682,7 @@ async def test_times_that_cannot_be_and_clusters_that_are_too_old_are_refused(cl
                 await producer.send(b"1", **due)  # type: ignore[arg-type]
         with pytest.raises(MessageTooLarge, match="at most 4 MiB"):
             await producer.send(bytes(5_000_000), deliver_after=timedelta(1))
-        with pytest.raises(OrderRefused, match="magnetar cluster level --raise"):
-            await producer.send(b"1", deliver_after=timedelta(1))
         assert await client.admin.topics.list() == ["public/default/orders"]
-        await client.admin.cluster.raise_level()
         await producer.send(b"1", deliver_after=timedelta(1))
 
 

@@ -8,8 +8,6 @@ from broker.undo.test_restore_at import NS, Model, begun, with_backlog
 from magnetar.broker.undo.backlog_task import SubscriptionRestore
 from magnetar.broker.undo.cursors import LaterChanges
 from magnetar.client import EARLIEST, LATEST, AlreadyExists, InvalidArgument, OrderRefused, SubscriptionNotFound
-from magnetar.metadata.model.codec import encode_counter
-from magnetar.metadata.store import Put
 from magnetar.node.authorization import Caller
 from magnetar.node.rpc import Context, RpcError
 from magnetar.pulsar.topics import is_listed
@@ -245,7 +243,7 @@ async def test_only_the_archived_objects_of_the_backlog_are_copied(cluster):
         assert [one.payload async for one in reader] == cluster.sent[2:]
 
 
-async def test_a_wrong_name_a_missing_grant_and_a_low_level_change_nothing(cluster):
+async def test_a_wrong_name_and_a_missing_grant_change_nothing(cluster):
     topics, at = cluster.admin.topics, await with_backlog(cluster)
     await cluster.admin.subscriptions.delete("t", "s")
     await trim(cluster)
@@ -260,12 +258,7 @@ async def test_a_wrong_name_a_missing_grant_and_a_low_level_change_nothing(clust
 
     with pytest.raises(RpcError, match="no grant"):
         await poll()
-    await cluster.store.txn([], [Put(cluster.keyspace.level(), encode_counter(10))])
-    with pytest.raises(OrderRefused, match="cluster level --raise"):
-        await topics.restore("t", at, subscription="s")
     assert [one.subscription for one in await cluster.admin.subscriptions.list("t")] == ["other"]
-    await topics.restore("t", at, as_topic="u")
-    assert (await cluster.broker.topics.get(f"{NS}/u")).restored_from == ()
 
 
 @pytest.mark.slow

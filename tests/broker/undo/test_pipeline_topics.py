@@ -5,13 +5,12 @@ import json
 import pytest
 
 from magnetar.client import EARLIEST, LATEST, OrderRefused
-from magnetar.metadata.model.codec import encode_counter
-from magnetar.metadata.store import Put
 from magnetar.pipelines import Pipeline
 from magnetar.pipelines._runtime.runner import PipelineRun
 from magnetar.pipelines._state.changelog import is_running
 from magnetar.pipelines._tools.admin import DELIVERED, describe_pipeline, subscriptions_of
 from testing.geo_admin import until
+from testing.older_servers import restore_without_former_shards
 
 SUMS = "SELECT k, sum(n) AS n FROM t GROUP BY k"
 
@@ -74,18 +73,16 @@ async def test_processed_rows_of_a_restored_topic_are_not_counted_again(cluster,
         assert await sums(cluster) == dict.fromkeys("abcdefgh", 7)
 
 
-@pytest.mark.parametrize("level", [11, 12])
-async def test_open_windows_continue_in_a_restored_topic(cluster, level):
-    await cluster.store.txn([], [Put(cluster.keyspace.level(), encode_counter(level))])
+@pytest.mark.parametrize("names_shards", [False, True])
+async def test_open_windows_continue_in_a_restored_topic(cluster, names_shards, monkeypatch):
+    if not names_shards:
+        restore_without_former_shards(monkeypatch)
     await send(cluster, 1)
     await run(cluster, every="1 day", key="k")
     before = await cluster.moment()
     await cluster.admin.topics.delete("t")
-    if level == 11:
-        with pytest.raises(OrderRefused, match="cluster level --raise"):
-            await cluster.admin.topics.restore("t", before, merge=True)
     await cluster.admin.topics.restore("t", before)
-    assert bool((await cluster.broker.topics.get("public/default/t")).former_shards) == (level == 12)
+    assert bool((await cluster.broker.topics.get("public/default/t")).former_shards) == names_shards
     await send(cluster, 2)
     assert "missing" not in await run(cluster, every="1 day", key="k", close_windows=True)
     assert await sums(cluster) == dict.fromkeys("abcdefgh", 3)

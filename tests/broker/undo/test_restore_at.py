@@ -10,8 +10,6 @@ import pytest
 
 from magnetar.broker.undo.new_shard import NewShard
 from magnetar.client import EARLIEST, LATEST, AlreadyExists, InvalidArgument, OrderRefused, TopicNotFound
-from magnetar.metadata.model.codec import encode_counter
-from magnetar.metadata.store import Put
 from magnetar.node.authorization import Caller
 from magnetar.node.rpc import Context, RpcError
 from magnetar.v1.undo_pb2 import RestoreTopicAtRequest
@@ -350,9 +348,6 @@ async def test_a_wrong_time_is_explained(cluster):
             await topics.restore("t", time)
     with pytest.raises(TopicNotFound, match="check its name"):
         await topics.restore("other", at)
-    await cluster.store.txn([], [Put(cluster.keyspace.level(), encode_counter(9))])
-    with pytest.raises(OrderRefused, match="cluster level --raise"):
-        await topics.restore("t", at)
 
 
 async def test_a_time_before_an_exact_rebuild_is_restored(cluster):

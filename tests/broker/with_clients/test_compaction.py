@@ -25,9 +25,7 @@ from magnetar.client._admin import compaction
 from magnetar.client._fetcher.table_fetcher import TableFetcher
 from magnetar.managed_log import compaction_round, compactor
 from magnetar.managed_log.segments.key_map import KeyMap
-from magnetar.metadata.model.codec import encode_counter
-from magnetar.metadata.store import Put
-from testing.broker_world import KEYSPACE, PATIENCE_S, eventually
+from testing.broker_world import PATIENCE_S, eventually
 from testing.open_transaction import OpenTransaction
 
 TOPIC = "public/default/prices"
@@ -242,15 +240,6 @@ async def test_an_invalid_policy_is_rejected(client, values, problem):
 async def test_the_cleanup_policy_is_not_inherited(client):
     with pytest.raises(InvalidArgument, match="never inherited"):
         await client.admin.namespaces.policy("public/default", cleanup="compact")
-
-
-async def test_compaction_and_tombstones_wait_for_the_feature_level(cluster):
-    await cluster.store.txn([], [Put(KEYSPACE.level(), encode_counter(6))])
-    async with connect((await cluster.start_broker()).address) as client, client.producer(TOPIC) as producer:
-        with pytest.raises(OrderRefused, match="cluster level --raise"):
-            await producer.delete("a")
-        with pytest.raises(OrderRefused, match="cluster level --raise"):
-            await client.admin.topics.policy(TOPIC, cleanup="compact")
 
 
 async def test_a_tombstone_stays_one_as_a_dead_letter_and_its_redriven_copy_deletes_nothing(client):

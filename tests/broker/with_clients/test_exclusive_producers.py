@@ -8,11 +8,9 @@ import pytest
 
 from magnetar.client import LATEST, Client, InvalidArgument, OrderRefused, ProducerFenced, connect
 from magnetar.managed_log.log import ManagedLog
-from magnetar.metadata.model.codec import encode_counter
-from magnetar.metadata.store import Put
 from magnetar.node.rpc import RpcError
 from magnetar.v1 import common_pb2
-from testing.broker_world import KEYSPACE, PATIENCE_S, eventually
+from testing.broker_world import PATIENCE_S, eventually
 from testing.open_transaction import OpenTransaction
 
 TOPIC = "public/default/ledger"
@@ -165,9 +163,3 @@ async def test_added_partitions_and_exclusive_access_exclude_each_other(client):
     await client.admin.topics.add_partitions("parts", total=3)
     with pytest.raises(OrderRefused, match="added partitions"):
         await client.producer("parts", access="exclusive").__aenter__()
-
-
-async def test_exclusive_access_needs_the_feature_level(cluster, client):
-    await cluster.store.txn([], [Put(KEYSPACE.level(), encode_counter(6))])
-    with pytest.raises(OrderRefused, match="cluster level --raise"):
-        await client.producer(TOPIC, access="exclusive").__aenter__()

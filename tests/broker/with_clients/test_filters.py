@@ -11,14 +11,10 @@ from magnetar.client import (
     ConsumerBusy,
     DeadLetter,
     InvalidArgument,
-    OrderRefused,
-    TopicNotFound,
     connect,
 )
-from magnetar.metadata.model.codec import encode_counter
-from magnetar.metadata.store import Put
 from magnetar.shard.subscriptions import filtering
-from testing.broker_world import KEYSPACE, PATIENCE_S, TOPIC, eventually
+from testing.broker_world import PATIENCE_S, TOPIC, eventually
 
 PAID = {"type": ["paid", "shipped"]}
 KINDS = ["stream", "queue", "key-ordered"]
@@ -180,14 +176,3 @@ async def test_a_batch_is_decoded_once_for_all_filters(broker, client, monkeypat
 async def test_an_invalid_filter_is_refused(client, where, problem):
     with pytest.raises(InvalidArgument, match=problem):
         consumer_of(client, where=where)
-
-
-async def test_a_filter_is_refused_below_its_feature_level_before_anything_is_created(cluster):
-    await cluster.store.txn([], [Put(KEYSPACE.level(), encode_counter(8))])
-    async with connect((await cluster.start_broker()).address) as client:
-        with pytest.raises(OrderRefused, match="cannot have filters"):
-            await consumer_of(client, where=PAID).__aenter__()
-        with pytest.raises(OrderRefused, match="cannot have filters"):
-            await client.admin.subscriptions.create(TOPIC, "mail", where=PAID)
-        with pytest.raises(TopicNotFound):
-            await client.admin.topics.describe(TOPIC)

@@ -8,9 +8,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 import pytest
 
 from magnetar.client import EARLIEST, ConsumerBusy, OrderRefused, connect
-from magnetar.metadata.model.codec import encode_counter
-from magnetar.metadata.store import Put
-from testing.broker_world import KEYSPACE, PATIENCE_S, TOPIC, eventually
+from testing.broker_world import PATIENCE_S, TOPIC, eventually
 
 OLD, NEW = {"type": "paid"}, {"type": ["paid", "refunded"]}
 KINDS = ["stream", "queue", "key-ordered"]
@@ -161,10 +159,3 @@ async def test_an_inherited_filter_is_logged_and_explains_why_nothing_arrives(cl
     assert 'subscription=`mail` filter=`{"type": ["paid"]}`' in caplog.text
     _, cause = await client.admin.subscriptions.explain(TOPIC, "mail")
     assert cause.text.endswith('its filter {"type": ["paid"]}, which has skipped at least 3')
-
-
-async def test_a_filter_is_not_replaced_below_the_feature_level(cluster):
-    await cluster.store.txn([], [Put(KEYSPACE.level(), encode_counter(9))])
-    async with connect((await cluster.start_broker()).address) as client:
-        with pytest.raises(OrderRefused, match="cannot be replaced"):
-            await client.admin.subscriptions.set_filter(TOPIC, "mail", NEW)

@@ -256,22 +256,6 @@ class OldClient(ConsumeClient):
     features = ("elastic",)
 
 
-async def test_an_old_client_keeps_its_shards_until_it_ends(cluster: Cluster, client: Client, calls: Calls) -> None:
-    """It does not know how to release one: its user would go on with messages that another consumer gets, too."""
-    shards = [shard.shard_id for shard in (await calls.resolve()).shards]
-    async with OldClient(calls) as old:
-        for handle, shard in enumerate(shards[:2], 1):
-            await old.open(shard, handle, name="s", kind=STREAM, consumer="old")
-        async with stream(client), stream(client):
-            await asyncio.sleep(0.2)
-            found = owners(cluster)
-            assert [found[shard] for shard in shards[:2]] == ["old", "old"]
-            assert "old" not in {found[shard] for shard in shards[2:]}
-            await old.close(1)
-            await old.close(2)
-            await eventually(lambda: are_even(cluster, 2))
-
-
 @pytest.mark.slow
 def test_a_blocking_member_is_told_in_its_own_thread(tmp_path: Any) -> None:
     from testing.forked_standalone import standalone

@@ -15,15 +15,13 @@ from magnetar.client import (
     Client,
     InvalidArgument,
     MessageId,
-    OrderRefused,
     Start,
     SubscriptionNotFound,
     connect,
 )
-from magnetar.metadata.store import Delete
 from magnetar.node.rpc import unavailable
 from magnetar.shard.subscriptions.shard_subscriptions import SubscribedShard
-from testing.broker_world import KEYSPACE, PATIENCE_S, Cluster
+from testing.broker_world import PATIENCE_S
 
 
 @pytest.fixture
@@ -98,16 +96,6 @@ async def test_a_late_acknowledgement_of_a_stream_is_reported_once(
         await stream.ack_up_to(second)
         assert [record.getMessage()[:39] for record in caplog.records] == ["a message was acknowledged out of order"]
         await stream.ack_up_to(fourth)
-
-
-async def test_offsets_need_the_level_of_delivery(cluster: Cluster) -> None:
-    await cluster.store.txn([], [Delete(KEYSPACE.level())])
-    broker = await cluster.start_broker("broker0")
-    async with connect(broker.address, timeout=PATIENCE_S) as client:
-        [sent] = await publish(client, "log", 1)
-        with pytest.raises(OrderRefused, match="cluster level --raise"):
-            async with client.stream_consumer("log", subscription="s", start=sent):
-                pass
 
 
 async def test_a_consumer_that_reconnects_after_its_subscription_was_deleted_does_not_create_it_again(

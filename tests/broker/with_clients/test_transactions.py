@@ -26,13 +26,11 @@ from magnetar.client import (
 from magnetar.client._transport.broker_error import unavailable
 from magnetar.managed_log import compactor
 from magnetar.managed_log.cursors import transactions as parts
-from magnetar.metadata.model.codec import encode_counter
-from magnetar.metadata.store import Put
 from magnetar.node.rpc import RpcError
 from magnetar.transactions import id_shard, participants, records, requests
 from magnetar.v1 import broker_pb2, common_pb2
 from magnetar.wire.tags import slot_of_id, tag_of
-from testing.broker_world import KEYSPACE, PATIENCE_S, TOPIC, batch, eventually
+from testing.broker_world import PATIENCE_S, TOPIC, batch, eventually
 from testing.open_transaction import OpenTransaction, publish_aborted
 
 OTHER = "public/default/other"
@@ -512,15 +510,6 @@ async def test_a_shard_with_too_many_open_transactions_makes_the_next_one_wait(c
     await first.commit()
     await (await second).commit()
     assert await read(client) == [b"first", b"second"]
-
-
-async def test_transactions_wait_for_the_feature_level(cluster):
-    await cluster.store.txn([], [Put(KEYSPACE.level(), encode_counter(6))])
-    broker = await cluster.start_broker()
-    async with connect(broker.address) as client, client.producer(TOPIC) as producer:
-        with pytest.raises(OrderRefused, match="cluster level --raise"):
-            await opened(client, producer, b"x")
-        assert (await producer.send(b"plain")).offset == 0
 
 
 async def test_the_blocking_client_publishes_and_acknowledges_atomically(client, producer, broker):

@@ -9,8 +9,8 @@ import pytest
 
 from magnetar.client import InvalidArgument, OrderRefused, connect
 from magnetar.metadata.cluster.feature_level import raise_level
-from magnetar.metadata.model.codec import encode_counter, encode_loss
-from magnetar.metadata.model.levels import FEATURE_LEVELS, MAINTENANCE, NEWEST_LEVEL
+from magnetar.metadata.model.codec import encode_loss
+from magnetar.metadata.model.levels import NEWEST_LEVEL
 from magnetar.metadata.model.records import Loss
 from magnetar.metadata.store import Put
 from testing.broker_world import Cluster
@@ -43,11 +43,6 @@ async def test_maintenance_and_the_time_for_deleted_data_are_stored_beside_the_o
             await admin.bookies.maintenance("bookie0", "8d")
         with pytest.raises(OrderRefused, match="no such bookie"):
             await admin.bookies.maintenance("bookie9", "1h")
-        older = encode_counter(FEATURE_LEVELS[MAINTENANCE] - 1)
-        await cluster.store.txn([], [Put(cluster.keyspace.level(), older)])
-        for call in (admin.bookies.maintenance("bookie0", "1h"), admin.cluster.repair(keep_deleted=60)):
-            with pytest.raises(OrderRefused, match="cluster level --raise"):
-                await call
 
 
 @pytest.mark.slow

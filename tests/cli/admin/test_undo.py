@@ -58,21 +58,17 @@ def test_the_printed_line_undoes_a_command(cluster, mistake):
 
 
 @pytest.mark.parametrize(
-    ("topic", "subscription", "restores_parts", "change", "expected"),
+    ("topic", "subscription", "change", "expected"),
     [
-        ("t", "s", True, {}, "restore t --at T --subscription s"),
-        ("t", "s", False, {}, "restore t --at T --as t-restored"),
-        ("t.later", "schedule", True, {}, "restore t.later --at T --subscription schedule"),
-        ("t.later", "schedule", False, {}, "restore t --at T --as t-restored"),
-        ("t.later", "", True, {"is_deleted": True}, "restore t.later --at T --last-positions"),
-        ("t", "", False, {"is_deleted": True}, "restore t --at T"),
-        ("t.later", "", False, {"is_deleted": True}, "restore t --at T --as t-restored"),
-        ("t", "", True, {"is_deleted": True, "size_bytes": 101}, "undo-window` (time=`T`)"),
+        ("t", "s", {}, "restore t --at T --subscription s"),
+        ("t.later", "schedule", {}, "restore t.later --at T --subscription schedule"),
+        ("t.later", "", {"is_deleted": True}, "restore t.later --at T --last-positions"),
+        ("t", "", {"is_deleted": True, "size_bytes": 101}, "undo-window` (time=`T`)"),
     ],
 )
-def test_the_line_suits_the_change_and_the_cluster(capsys, topic, subscription, restores_parts, change, expected):
+def test_the_line_suits_the_change(capsys, topic, subscription, change, expected):
     hint = UndoHint(topic, False, subscription)
-    hint._point = UndoPoint(datetime(2027, 1, 1, tzinfo=UTC), restores_parts, 100)
+    hint._point = UndoPoint(datetime(2027, 1, 1, tzinfo=UTC), 100)
     hint.show(**change)
     assert capsys.readouterr().err.replace("2027-01-01T00:00:00Z", "T").endswith(f"{expected}\n")
 

@@ -383,7 +383,6 @@ async def test_a_message_of_a_retired_shard_is_given_back_without_effect(
     cluster: ScriptedCluster, client: Client, topic: Topic, publish: Callable[[int, int], Awaitable[list[MessageId]]]
 ) -> None:
     """Its time to live was over while the user had it."""
-    cluster.features = ["delivery"]
     parent = shard_of(topic, await publish(0, 1))
     cluster.split(topic, parent)
     async with client.queue_consumer("clicks", subscription="q", start=EARLIEST) as queue:

@@ -170,7 +170,6 @@ async def test_what_is_handled_in_an_outage_is_acknowledged_or_comes_again(
 async def test_with_key_order_a_key_is_handled_in_order_also_after_a_failure(
     cluster: ScriptedCluster, client: Client, shard: Shard
 ) -> None:
-    cluster.features = ["delivery"]
     done: list[bytes] = []
     async with client.queue_consumer("jobs", subscription="k", key_ordered=True, start=EARLIEST) as queue:
         await send(client, b"open", b"deposit", b"close", key="ann")
@@ -213,7 +212,6 @@ async def test_with_key_order_two_workers_of_a_consumer_do_not_handle_a_key_at_o
 async def test_with_key_order_a_handler_may_give_its_message_back(
     cluster: ScriptedCluster, client: Client, shard: Shard
 ) -> None:
-    cluster.features = ["delivery"]
     done: list[bytes] = []
     async with client.queue_consumer("jobs", subscription="k", key_ordered=True, start=EARLIEST, prefetch=3) as queue:
         await send(client, b"open", b"deposit", b"close", key="ann")
@@ -356,7 +354,6 @@ async def test_after_a_cancelled_run_a_key_goes_on_where_it_was(
     cluster: ScriptedCluster, client: Client, shard: Shard, monkeypatch: pytest.MonkeyPatch, concurrency: int
 ) -> None:
     """Messages 1 and 2 wait in the consumer, or 1 in the worker: none of them may pass the one before."""
-    cluster.features = ["delivery"]
     monkeypatch.setattr(worker, "WAITING_MAX", 1)
     began = asyncio.Event()
 

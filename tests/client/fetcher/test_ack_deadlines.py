@@ -20,7 +20,6 @@ SOON_S = 0.5
 @pytest.fixture
 async def queue(cluster: ScriptedCluster, client: Client) -> QueueConsumer:
     """Not entered. It has messages 0, 1 and 2, of one key."""
-    cluster.features = ["delivery"]
     cluster.create("jobs")
     async with client.producer("jobs") as producer:
         await producer.send_many([b"0", b"1", b"2"], keys=["ann"] * 3)
@@ -181,7 +180,6 @@ async def test_each_late_handler_is_found_without_a_look_at_all_others(
 ) -> None:
     """If something hangs on which all of them wait, their times are over together."""
     many, looks, done = 200, 0, set[MessageId]()
-    cluster.features = ["delivery"]
     cluster.create("jobs")
     async with client.producer("jobs") as producer:
         await producer.send_many([b""] * many)

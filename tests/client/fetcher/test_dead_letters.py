@@ -3,14 +3,11 @@
 from types import SimpleNamespace
 from typing import Any
 
-import pytest
-
-from magnetar.client import Client, ClusterUnavailable, DeadLetter, MagnetarError
+from magnetar.client import ClusterUnavailable, DeadLetter
 from magnetar.client._core.completion import Completion
 from magnetar.client._core.dead_letters import Attempt, again_after_s
 from magnetar.client._fetcher.dead_letter_producer import DeadLetters
 from magnetar.shard.producers.dedup import UNNAMED_IDLE_US
-from testing.scripted_broker import ScriptedCluster
 
 
 def test_a_message_comes_again_while_its_dead_letter_is_still_known() -> None:
@@ -44,12 +41,3 @@ async def test_who_gives_up_a_message_again_waits_for_the_same_dead_letter() -> 
     first, second = (letters.give_up_one(source, batch, 0, "a reason")[1] for _ in range(2))
     assert first is second
     await letters.stop()
-
-
-async def test_an_older_broker_gets_no_topic_for_dead_letters(cluster: ScriptedCluster, client: Client) -> None:
-    """It would be an ordinary one, which refuses the dead letters of callers who may not change it later."""
-    cluster.create("jobs")
-    with pytest.raises(MagnetarError, match="too old"):
-        async with client.queue_consumer("jobs", subscription="q", dead_letter=DeadLetter()):
-            pass
-    assert list(cluster.topics) == ["public/default/jobs"]

@@ -7,7 +7,7 @@ from typing import NoReturn
 
 import pytest
 
-from magnetar.client import EARLIEST, Backoff, Client, InvalidArgument, NotAuthorized, OrderRefused
+from magnetar.client import EARLIEST, Backoff, Client, InvalidArgument, NotAuthorized
 from magnetar.client._fetcher.nacks import ShardNacks, delay_in_s
 from magnetar.v1 import broker_pb2
 from testing.scripted_broker import Fate, ScriptedCluster, Shard, error
@@ -16,7 +16,6 @@ from testing.scripted_broker import Fate, ScriptedCluster, Shard, error
 @pytest.fixture
 async def shard(cluster: ScriptedCluster, client: Client) -> Shard:
     """Three messages of one key, in a cluster that keeps delays."""
-    cluster.features = ["delivery"]
     (shard,) = cluster.create("jobs").shards.values()
     async with client.producer("jobs") as producer:
         await producer.send_many([b"0", b"1", b"2"], keys=["ann"] * 3)
@@ -178,7 +177,6 @@ async def test_with_key_order_buffered_messages_do_not_pass_a_failed_one(
 
 
 async def test_with_key_order_a_copy_without_a_key_can_be_given_back(cluster: ScriptedCluster, client: Client) -> None:
-    cluster.features = ["delivery"]
     cluster.create("jobs")
     async with client.queue_consumer("jobs", subscription="q", key_ordered=True, start=EARLIEST) as queue:
         async with client.producer("jobs") as producer:
@@ -234,19 +232,3 @@ async def test_without_the_feature_a_message_that_was_given_back_is_not_acknowle
         queue.nack(message)
         assert (await queue.receive(5)).redelivery_count == 1
         assert not shard.subscriptions["q"].acked
-
-
-async def test_without_the_feature_the_client_waits_and_refuses_delays(
-    cluster: ScriptedCluster, client: Client
-) -> None:
-    cluster.create("jobs")
-    async with client.queue_consumer("jobs", subscription="q", start=EARLIEST, redelivery=Backoff(0.05, 1)) as queue:
-        async with client.producer("jobs") as producer:
-            await producer.send(b"x")
-        message = await queue.receive(5)
-        with pytest.raises(OrderRefused, match="cluster level --raise"):
-            queue.nack(message, delay=5)
-        began = asyncio.get_running_loop().time()
-        queue.nack(message)
-        assert (await queue.receive(5)).redelivery_count == 1
-        assert asyncio.get_running_loop().time() - began >= 0.05

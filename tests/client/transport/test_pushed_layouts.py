@@ -11,7 +11,6 @@ from magnetar.client._transport import bootstrap
 from magnetar.client._transport import lookup as client_layouts
 from magnetar.client._transport import reconnect as client_links
 from magnetar.client._transport.bootstrap import Brokers
-from magnetar.client._transport.rpc import RpcStream
 from magnetar.runtime.backoff import ExponentialBackoff
 from magnetar.v1 import broker_pb2
 from testing.scripted_broker import Fate, ScriptedBroker, ScriptedCluster, Shard, Topic, error
@@ -102,6 +101,7 @@ async def test_an_owner_that_is_pushed_while_the_client_connects_to_the_former_o
             return found
 
         monkeypatch.setattr(where, call, then_the_owner_changes)
+        monkeypatch.setattr(cluster.layouts, "pushed", lambda _topic: None)  # Otherwise the client need not ask.
         monkeypatch.setattr(world.a, "_open_producer", lambda *_: None)
         world.a.cut()
         async with asyncio.timeout(TIMEOUT_S / 2):
@@ -109,46 +109,7 @@ async def test_an_owner_that_is_pushed_while_the_client_connects_to_the_former_o
     assert world.shard.payloads() == [b"0", b"1"]
 
 
-async def test_a_broker_that_serves_nothing_of_the_topic_is_the_one_that_is_watched(
-    world: World, client: Client
-) -> None:
-    async with client.producer("clicks") as producer:
-        await producer.send(b"0")
-        await world.watched(world.b)
-        assert not world.a.watches
-        # The shard moves there: now the other one is the bystander.
-        world.cluster.move(world.shard, world.b)
-        world.cluster.push(world.topic)
-        await world.watched(world.a)
-        await world.cluster.until(lambda: not world.b.watches)
-    await world.cluster.until(lambda: not world.a.watches)
-
-
-async def test_two_brokers_that_disagree_about_the_owner_do_not_keep_a_client_busy(
-    world: World, client: Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Each sees the other as the bystander: one of them is an owner that was replaced and does not know it."""
-    watched: list[str] = []
-    watch = Brokers.watch
-
-    def counted(self: Brokers, address: str, method: str, request: bytes) -> RpcStream:
-        watched.append(address)
-        # Each broker reports itself as the owner.
-        world.cluster.move(world.shard, world.a if address == world.a.address else world.b)
-        return watch(self, address, method, request)
-
-    monkeypatch.setattr(Brokers, "watch", counted)
-    async with client.producer("clicks"):
-        await world.cluster.until(lambda: len(watched) >= 4)
-        loop = asyncio.get_running_loop()
-        began, so_far = loop.time(), len(watched)
-        await world.cluster.until(lambda: loop.time() - began >= 0.5)
-        assert len(watched) - so_far <= 8
-
-
-async def test_a_silent_broker_is_not_watched_though_it_serves_nothing_of_the_topic(
-    world: World, client: Client
-) -> None:
+async def test_a_producer_follows_the_pushed_successors_of_a_silent_owner(world: World, client: Client) -> None:
     """It may be the owner that was lost, and the others report its successor step by step."""
     topic = world.cluster.create("views", shards=2)
     for shard in topic.shards.values():
@@ -201,28 +162,6 @@ async def test_a_client_of_a_silent_owner_asks_other_brokers_although_nothing_is
         world.cluster.move(world.shard, world.b)
         await receipt
     assert world.shard.payloads() == [b"0", b"1"]
-
-
-async def test_a_watched_broker_that_hangs_is_left_while_something_is_pending(
-    world: World, client: Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """When the owner changes, the layout is pushed by a broker that works."""
-    monkeypatch.setattr(client_links, "SILENCE_S", 0.05)
-    async with client.producer("clicks") as producer:
-        await producer.send(b"0")
-        await world.watched(world.b)
-        with monkeypatch.context() as hasty:  # Only now: on a busy machine a broker that works takes longer, too.
-            hasty.setattr(bootstrap, "SILENCE_S_MAX", 0.05)
-            world.b.answering.clear()
-            world.cluster.on_batch = lambda shard, header: Fate.DROP
-            receipt = producer.send_nowait(b"1")
-            await world.cluster.until(lambda: len(world.a.watches) == 1)
-        assert not receipt.done()
-        world.b.answering.set()
-        world.cluster.on_batch = lambda shard, header: Fate.STORE
-        world.cluster.move(world.shard, world.b)
-        world.cluster.push(world.topic)
-        await receipt
 
 
 async def test_a_layout_that_is_replaced_at_once_moves_no_producer(
@@ -350,22 +289,6 @@ async def test_a_silent_broker_does_not_keep_others_from_being_asked_what_there_
         async with asyncio.timeout(TIMEOUT_S / 2):
             assert await client.admin.topics.list() == ["public/default/clicks"]
     world.b.answering.set()
-
-
-async def test_more_topics_than_can_be_watched_work_all_the_same(
-    world: World, client: Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(client_layouts, "WATCHES_MAX", 1)
-    world.cluster.create("views")
-    async with client.producer("clicks") as clicks, client.producer("views") as views:
-        await clicks.send(b"0")
-        await world.watched(world.b)
-        await views.send(b"0")
-        (shard,) = world.cluster.topics["public/default/views"].shards.values()
-        world.cluster.move(shard, world.b)
-        world.a.cut()
-        await views.send(b"1")
-    assert shard.payloads() == [b"0", b"1"]
 
 
 def _grace_s() -> float:

@@ -9,10 +9,10 @@ import httpx
 import pytest
 
 from magnetar.broker.broker import Broker
-from magnetar.client import EARLIEST, Client, OrderRefused, Schema
+from magnetar.client import EARLIEST, Client, Schema
 from magnetar.console.widgets.paging import ROWS_PER_PAGE
 from magnetar.kafka.protocol.apis import ApiKey
-from magnetar.metadata.store import Delete, Put
+from magnetar.metadata.store import Delete
 from testing.broker_world import PATIENCE_S, Cluster, eventually
 from testing.console_text import change, main_text, text_of
 from testing.console_world import fill, repairing
@@ -188,8 +188,3 @@ async def test_an_upgraded_cluster_shows_how_to_turn_automatic_balancing_on(
     assert "magnetar rebalance auto --on" in str((await client.admin.cluster.health()).notices)
     await client.admin.rebalance.auto(enabled=False)
     assert "rebalance auto" not in str((await client.admin.cluster.health()).notices)
-    await cluster.store.txn([], [Put(cluster.keyspace.level(), b"7")])
-    with pytest.raises(OrderRefused, match="raise the level first"):
-        await client.admin.rebalance.auto(enabled=True)
-    with pytest.raises(OrderRefused, match="raise the level first"):
-        await client.admin.rebalance.plan(drain=["bookie0"])

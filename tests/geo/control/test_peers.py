@@ -8,14 +8,13 @@ import pytest
 from grpc.aio import AioRpcError
 
 from magnetar.client import NotPrimary
-from magnetar.metadata.model.codec import encode_counter
 from magnetar.metadata.model.records import LinkState
-from magnetar.metadata.store import Put
 from magnetar.v1 import geo_pb2
 from testing.broker_world import eventually
 from testing.geo_admin import add_peer, add_peers, call, enable, lose_first_responses, paired, refused, topic_when
 from testing.geo_links import copied, numbers, publish
 from testing.geo_world import NAMESPACE, TOPIC, Regions, Site, two_regions
+from testing.older_servers import change_responses
 
 ACTIVE_ACTIVE = geo_pb2.GEO_MODE_ACTIVE_ACTIVE
 
@@ -42,7 +41,7 @@ async def test_a_peer_is_added_listed_and_removed(regions: Regions) -> None:
     assert "no such peer" in await refused(east, "EnableGeo", peer="west")
 
 
-async def test_a_cluster_that_cannot_be_a_peer_is_refused_with_the_reason(regions: Regions) -> None:
+async def test_a_cluster_that_cannot_be_a_peer_is_refused_with_the_reason(regions: Regions, monkeypatch) -> None:
     east, west = regions.east, regions.west
     assert "absolute path" in await peer_refusal(east, context="west.toml")
     east.peer = east
@@ -50,11 +49,9 @@ async def test_a_cluster_that_cannot_be_a_peer_is_refused_with_the_reason(region
     east.peer, east.link.is_cut = west, True
     assert "does not respond" in await peer_refusal(east)
     east.link.is_cut = False
-    level = await west.store.get(west.keyspace.level())
-    await west.store.txn([], [Put(level.key, encode_counter(6))])
-    assert "the peer cannot use geo-replication yet" in await peer_refusal(east)
-    assert "geo-replication cannot be used yet" in await peer_refusal(west, "east")
-    await west.store.txn([], [Put(level.key, level.value)])
+    with monkeypatch.context() as patch:  # As a peer of 0.6.0 whose feature level is too low.
+        change_responses(patch, "GreetPeer", obstacle="raise the level")
+        assert "the peer cannot use geo-replication yet" in await peer_refusal(east)
     await west.brokers.pop().stop()
     await west.start_broker(max_message_bytes=1 << 20)
     assert "different message size limits" in await peer_refusal(east)

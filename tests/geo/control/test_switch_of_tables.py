@@ -5,12 +5,12 @@ import pytest
 from magnetar.broker.geo.control import key_checks, lost_keys
 from magnetar.broker.geo.control.lost_keys import KeyComparison
 from magnetar.client import OrderRefused
-from magnetar.metadata.model.levels import FEATURE_LEVELS, IDENTITY, NEWEST_LEVEL
 from magnetar.v1.geo_pb2 import ReplicateResponse
 from testing.geo_admin import paired, refused
-from testing.geo_links import copied, numbers, open_shards, publish, restart
+from testing.geo_links import copied, numbers, open_shards, publish
 from testing.geo_subscriptions import BILLING, switch, trim
 from testing.geo_world import NAMESPACE, TOPIC, Regions
+from testing.older_servers import change_responses
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("prompt_reports")]
 
@@ -105,8 +105,7 @@ async def test_a_copy_that_was_only_compacted_is_not_read(linked: Regions, monke
 
 
 async def test_an_older_standby_causes_a_warning(linked: Regions, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(FEATURE_LEVELS, IDENTITY, NEWEST_LEVEL + 1)
-    await restart(linked.west, crash=False)
+    change_responses(monkeypatch, "DescribeStandby", is_inspectable=False)
     admin = (await linked.east.client()).admin
     await admin.topics.policy(TOPIC, cleanup="compact")
     await admin.geo.wait(NAMESPACE)

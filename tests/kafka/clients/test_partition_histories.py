@@ -22,12 +22,10 @@ from magnetar.kafka.protocol.apis import ApiKey
 from magnetar.managed_log import partition_deletions
 from magnetar.managed_log.errors import ReadFailed
 from magnetar.managed_log.segments import superseded
-from magnetar.metadata.model.codec import encode_counter
 from magnetar.metadata.model.records import CompactionState
-from magnetar.metadata.store import Put
 from magnetar.pipelines import Pipeline, read_sql
 from magnetar.pipelines._runtime.runner import PipelineRun
-from testing.broker_world import KEYSPACE, eventually
+from testing.broker_world import eventually
 from testing.geo_admin import until
 from testing.kafka_client import RawKafkaClient
 from testing.kafka_log import partition_at
@@ -187,13 +185,6 @@ async def test_a_policy_turns_the_comparison_off_unless_the_topic_is_compacted(u
     await users.expire(1)
     marks = users.logs[0].record.compaction.superseded, bool(users.logs[1].record.compaction.uncompared_us)
     assert marks == (((), True) if cleanup == "delete" else ((0, 1), False))
-
-
-async def test_the_policy_for_the_comparison_waits_for_the_feature_level(cluster, native) -> None:
-    await cluster.store.txn([], [Put(KEYSPACE.level(), encode_counter(8))])
-    with pytest.raises(OrderRefused, match="cluster level --raise"):
-        await native.admin.cluster.policy(compare_keys="off")
-    assert (await native.admin.cluster.policy(retention="1d")).compare_keys == "on"
 
 
 async def test_a_pipeline_refuses_a_superseded_value_until_its_key_is_deleted_again(users: Users) -> None:

@@ -22,7 +22,6 @@ from magnetar.kafka.protocol.apis import ApiKey
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.kafka.protocol.principals import principal_of, user_of
 from magnetar.metadata.model.access_records import Action
-from magnetar.metadata.model.levels import FEATURE_LEVELS, KAFKA_ACLS, NEWEST_LEVEL
 from testing.kafka_acls import (
     ALL,
     ALTER,
@@ -161,16 +160,6 @@ async def test_what_cannot_be_enforced_is_refused_and_grants_nothing(broker, cli
     ]
     assert await client.create(*unsupported) == [ErrorCode.INVALID_REQUEST] * len(unsupported)
     assert broker.access.known_grants() == broker.access.known_acls() == []
-
-
-async def test_below_the_feature_level_only_grants_and_what_they_include_are_accepted(broker, client, monkeypatch):
-    monkeypatch.setitem(FEATURE_LEVELS, KAFKA_ACLS, NEWEST_LEVEL + 1)
-    newer = acl(operation=DESCRIBE), acl(operation=CREATE), acl(resource_type=GROUP)
-    assert await client.create(*newer) == [ErrorCode.INVALID_REQUEST] * 3
-    acls = acl(operation=DESCRIBE), acl(operation=WRITE), acl(**ON_CLUSTER, operation=IDEMPOTENT_WRITE)
-    assert await client.create(*acls) == [ErrorCode.NONE] * 3
-    assert granted(broker) == {("public/default/app-orders", "produce")}
-    assert broker.access.known_acls() == []
 
 
 @pytest.mark.parametrize("version", [0, 3])

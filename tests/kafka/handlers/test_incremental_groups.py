@@ -245,10 +245,3 @@ async def test_a_bad_join_gets_its_error_and_leaves_no_group(member):
 async def test_a_client_of_version_0_gets_its_member_id(first):
     assert await first.beat(version=0, member_id="", member_epoch=0, topic_partitions=[]) is NONE
     assert first.response["member_id"] in {one["member_id"] for one in (await first.describe())["members"]} - {"first"}
-
-
-async def test_no_member_joins_while_the_cluster_can_be_downgraded(broker, member, monkeypatch):
-    client = await member("m")
-    monkeypatch.setattr(broker.features, "_level", 6)
-    assert await client.beat() is ErrorCode.UNSUPPORTED_VERSION
-    assert "magnetar cluster level --raise" in client.response["error_message"]

@@ -10,9 +10,7 @@ from magnetar.client import connect
 from magnetar.kafka.handlers import list_offsets
 from magnetar.kafka.partitions import time_search
 from magnetar.managed_log.segments import chain
-from magnetar.metadata.model.codec import encode_counter
-from magnetar.metadata.store import Put
-from testing.broker_world import KEYSPACE, PATIENCE_S, TOPIC, eventually
+from testing.broker_world import PATIENCE_S, TOPIC, eventually
 from testing.kafka_history import Player
 from testing.kafka_log import partition_at
 from testing.kafka_reader import KafkaReader
@@ -95,15 +93,13 @@ async def test_the_highest_timestamp_is_found_without_reading_other_segments(bro
     assert await reader.offset_at(list_offsets.LATEST_TIERED) == (0, -1, -1)
 
 
-@pytest.mark.parametrize("level", [6, 7])
-async def test_bounds_are_stored_only_at_their_feature_level(cluster, level):
-    await cluster.store.txn([], [Put(KEYSPACE.level(), encode_counter(level))])
+async def test_a_segment_has_bounds_for_its_timestamps(cluster):
     broker = await cluster.start_broker()
     await broker.topics.create(TOPIC, 1, Partitions())
     shard, reader = await partition_at(broker), KafkaReader(broker)
     await reader.publish(record_batch([KafkaRecord(b"x", timestamp=1 << 62)]))
     await end_segment(shard)
-    assert (shard.log.record.segments[0].timestamps is not None) == (level == 7)
+    assert shard.log.record.segments[0].timestamps is not None
     assert await reader.offset_at(1 << 61) == (0, 0, 1 << 62)
 
 

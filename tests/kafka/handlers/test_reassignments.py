@@ -5,7 +5,6 @@ import pytest
 from magnetar.kafka.partitions.replicas import replicas_of
 from magnetar.kafka.protocol.apis import ApiKey
 from magnetar.kafka.protocol.errors import ErrorCode
-from magnetar.metadata.model.levels import FEATURE_LEVELS, NEWEST_LEVEL, REPLICATION_FACTORS
 from testing.broker_world import eventually
 from testing.kafka_client import RawKafkaClient
 
@@ -98,10 +97,3 @@ async def test_a_stopped_broker_is_an_offline_replica_until_it_is_forgotten(clus
     await native.admin.brokers.forget("lost")
     await eventually(lambda: known.numbers == [3, 1])
     assert await replicas(admin, "three") == [[1, 3], [1, 3], []]
-
-
-async def test_no_factor_is_stored_below_the_feature_level(broker, admin, monkeypatch):
-    monkeypatch.setitem(FEATURE_LEVELS, REPLICATION_FACTORS, NEWEST_LEVEL + 1)
-    assert await admin.create("orders", 3) == 1
-    assert await admin.reassign("orders", [1]) == {ErrorCode.POLICY_VIOLATION}
-    assert (await broker.topics.get("public/default/orders")).replication_factor == 0

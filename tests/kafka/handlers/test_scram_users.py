@@ -12,9 +12,7 @@ from magnetar.client import NotAuthenticated, OperationRefused, connect
 from magnetar.kafka.handlers import scram_users
 from magnetar.kafka.protocol.apis import ApiKey
 from magnetar.kafka.protocol.errors import ErrorCode
-from magnetar.metadata.model.codec import encode_counter
-from magnetar.metadata.store import Put
-from testing.broker_world import KEYSPACE, PATIENCE_S
+from testing.broker_world import PATIENCE_S
 from testing.kafka_client import RawKafkaClient
 from testing.scram import scram_exchange
 from testing.secured_kafka import broker, ca, token
@@ -144,12 +142,6 @@ async def test_an_invalid_change_fails_all_changes_of_its_user_and_no_others(cli
 
 async def test_a_password_that_others_could_have_read_is_not_stored(client, monkeypatch):
     monkeypatch.setattr(scram_users, "is_private", lambda _: False)
-    assert await client.alter(password()) == [ErrorCode.POLICY_VIOLATION]
-    assert await client.mechanisms() == {}
-
-
-async def test_passwords_wait_for_the_feature_level(cluster, client):
-    await cluster.store.txn([], [Put(KEYSPACE.level(), encode_counter(6))])
     assert await client.alter(password()) == [ErrorCode.POLICY_VIOLATION]
     assert await client.mechanisms() == {}
 

@@ -15,15 +15,12 @@ from confluent_kafka.admin import (
     NewTopic,
     ResourceType,
 )
-from structlog.testing import capture_logs
 
 from magnetar.catalog.policy import TIME_MAX_US, rules_of
-from magnetar.client import connect
 from magnetar.kafka.protocol.apis import ApiKey
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.managed_log.segments.retention import RetentionRules
-from magnetar.metadata.store import Delete
-from testing.broker_world import KEYSPACE, PATIENCE_S, eventually
+from testing.broker_world import eventually
 from testing.kafka_client import RawKafkaClient
 from testing.kafka_history import Player
 from testing.kafka_reader import KafkaReader
@@ -108,32 +105,6 @@ async def test_a_client_that_does_not_wait_has_its_topic_created_and_deleted_all
     assert (await broker.topics.get("public/default/a")).partitions == 1
     assert await outcome(admin.delete_topics(["a"], operation_timeout=0)) is None
     assert await broker.topics.find("public/default/a") is None
-
-
-async def test_topics_have_no_partitions_before_all_brokers_know_them(cluster):
-    """An older broker would split their shards, and open none with a subscription that it does not know."""
-    await cluster.store.txn([], [Delete(KEYSPACE.level())])
-    with capture_logs() as logs:
-        broker = await cluster.start_broker(kafka_listen="127.0.0.1:0")
-    [reason] = [line["reason"] for line in logs if line["event"] == "Kafka clients cannot use topics yet"]
-    assert "magnetar cluster level --raise" in reason
-    servers = {"bootstrap.servers": f"127.0.0.1:{broker.protocols[0].port}"}
-    async with connect(broker.address) as client:
-        await client.admin.topics.create("native")
-
-        def publish(topic: str) -> str | None:
-            errors = []
-            producer = Producer(servers)
-            producer.produce(topic, b"x", on_delivery=lambda error, _: errors.append(error and error.name()))
-            assert producer.flush(PATIENCE_S) == 0
-            return errors[0]
-
-        topics = ("native", "new")
-        assert [await asyncio.to_thread(publish, topic) for topic in topics] == ["TOPIC_EXCEPTION"] * 2
-        assert (await broker.topics.get("public/default/native")).partitions == 0
-        await client.admin.cluster.raise_level()
-        assert [await asyncio.to_thread(publish, topic) for topic in topics] == [None] * 2
-        assert (await broker.topics.get("public/default/native")).partitions == 1
 
 
 async def test_one_setting_is_altered_and_changes_what_is_kept(broker, admin):

@@ -14,8 +14,7 @@ from magnetar.client import LATEST, OrderRefused
 from magnetar.kafka.partitions.topic_ids import TopicIds
 from magnetar.kafka.protocol.apis import ApiKey
 from magnetar.kafka.protocol.errors import ErrorCode
-from magnetar.metadata.model.codec import encode_counter
-from magnetar.metadata.store import MetadataUnavailable, Put
+from magnetar.metadata.store import MetadataUnavailable
 from magnetar.node.authorization import Caller
 from testing.broker_world import KEYSPACE, PATIENCE_S, TOPIC
 from testing.kafka_client import RawKafkaClient
@@ -148,13 +147,3 @@ async def test_what_cannot_be_added_is_refused_with_a_remedy(native):
     assert await topics.add_partitions("orders", total=9, dry_run=True) == 6
     assert await topics.add_partitions("orders", total=3) == 0
     assert len((await topics.describe("orders")).partitions) == 3
-
-
-async def test_partitions_are_added_only_at_their_feature_level(cluster, native):
-    await cluster.store.txn([], [Put(KEYSPACE.level(), encode_counter(6))])
-    await native.admin.topics.create("orders", partitions=64)
-    with pytest.raises(OrderRefused, match="cluster level --raise"):
-        await native.admin.topics.add_partitions("orders", total=65)
-    with pytest.raises(OrderRefused, match="cluster level --raise"):
-        await native.admin.topics.create("large", partitions=65)
-    assert await native.admin.topics.list() == [TOPIC]

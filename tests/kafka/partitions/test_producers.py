@@ -1,13 +1,11 @@
 """Real producers, and what the broker stores and remembers of them."""
 
 import asyncio
-from functools import partial
 
 import pytest
 from aiokafka import AIOKafkaProducer
-from confluent_kafka import KafkaException, Producer
+from confluent_kafka import Producer
 from kafka import KafkaProducer, TopicPartition
-from kafka.errors import KafkaError
 
 from magnetar.kafka.partitions import sequences
 from magnetar.wire.batch import kafka_records_of
@@ -65,21 +63,3 @@ async def test_a_producer_that_was_silent_until_it_was_forgotten_goes_on(broker,
         assert shard.producers.forget(shard.log._shard.now_us() + YEAR_US) == 1
         assert (await producer.send_and_wait("orders", b"x")).offset == 7
         assert [state.epoch for state in shard.producers.states()] == [0]
-
-
-async def test_programs_learn_at_once_that_the_feature_level_has_no_transactions(broker, bootstrap, monkeypatch):
-    """librdkafka asks again and again after most errors, so its program would learn of a timeout alone."""
-    monkeypatch.setattr(broker.features, "_level", 6)
-    monkeypatch.setattr(broker.features, "read", partial(asyncio.sleep, 0))
-
-    def begin_by_librdkafka() -> None:
-        Producer({"bootstrap.servers": bootstrap, "transactional.id": "t"}).init_transactions(PATIENCE_S)
-
-    def begin_by_kafka_python() -> None:
-        with KafkaProducer(bootstrap_servers=bootstrap, transactional_id="t") as producer:
-            producer.init_transactions()
-
-    with pytest.raises(KafkaException, match="transactions are not supported"):
-        await asyncio.to_thread(begin_by_librdkafka)
-    with pytest.raises(KafkaError, match="Could not find a coordinator"):
-        await asyncio.to_thread(begin_by_kafka_python)

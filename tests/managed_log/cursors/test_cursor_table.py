@@ -304,19 +304,6 @@ def test_a_new_owner_of_a_schedule_has_no_delays_that_were_over_for_the_former_o
     assert returned(replayed(ledger).finish().cursors["s"])[2] == {90: [3]}
 
 
-def test_nothing_new_is_stored_while_older_brokers_may_read_it() -> None:
-    table = CursorTable()
-    table.stores_returned = lambda: False
-    table.create("s", 1, QUEUE, 0)
-    before = table.snapshot(1, [], 0)
-    table.take()
-    assert not table.redeliver("s", CursorRedelivery(BitMap64([3]), count=1))
-    assert table.take().changes == ()
-    assert table.snapshot(1, [], 0) == before
-    returned = table.cursor("s").returned
-    assert (returned.count(3), returned.take_due(1, 9)[0]) == (1, BitMap64([3]))
-
-
 @given(ranges=ranges)
 def test_joined_ranges_hold_the_same_offsets_and_do_not_touch(ranges: list[tuple[int, int]]) -> None:
     found = joined(ranges)

@@ -41,7 +41,7 @@ class Aging(Cluster):
         self._metrics = MergeMetrics(self.registry)
 
     def parts(self, settings, cache_bytes=0):
-        return replace(super().parts(settings, 0), merging=MergeParts(lambda: self.merges, self._metrics))
+        return replace(super().parts(settings, 0), merging=MergeParts(self.merges, self._metrics))
 
     def counted(self, name):
         return self.registry.get_sample_value(f"magnetar_broker_segment_merge_{name}_total")

@@ -11,8 +11,6 @@ from magnetar.managed_log.merging import groups
 from magnetar.managed_log.merging.merger import Merger
 from magnetar.managed_log.segments import chain
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
-from magnetar.metadata.model.codec import encode_counter
-from magnetar.metadata.store import Put
 from testing.broker_world import TOPIC, eventually
 from testing.merge_world import HOUR_US, aged_cluster
 from testing.tier_world import URL
@@ -76,11 +74,9 @@ def failing_after(send):
     return failing
 
 
-@pytest.mark.parametrize("reason", ["setting", "feature level", "tiering"])
-async def test_nothing_is_merged_without_the_setting_or_the_level_or_with_tiering(cluster, reason):
+@pytest.mark.parametrize("reason", ["setting", "tiering"])
+async def test_nothing_is_merged_without_the_setting_or_with_tiering(cluster, reason):
     await cluster.write_hours(range(6))
-    if reason == "feature level":
-        await cluster.store.txn([], [Put(cluster.keyspace.level(), encode_counter(9))])
     if reason == "tiering":
         await cluster.admin.tier.set(URL)
         await cluster.policy(offload_after="300d")

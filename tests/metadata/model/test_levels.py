@@ -1,8 +1,9 @@
 """The level of a cluster: what it allows, and when it can be raised."""
 
 import asyncio
-import re
-from pathlib import Path
+import os
+import subprocess
+import sys
 
 import pytest
 
@@ -18,11 +19,10 @@ from magnetar.metadata.cluster.instance import join_cluster
 from magnetar.metadata.model.codec import encode_bookie, encode_broker, encode_counter, encode_text
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.levels import (
+    BASE_FEATURES,
     BASE_LEVEL,
     BOOKIE_FEATURES,
-    FEATURE_LEVELS,
     FEATURES,
-    FIRST_LEVEL,
     NEWEST_LEVEL,
     SAFE_DEFAULTS,
     Versions,
@@ -30,6 +30,7 @@ from magnetar.metadata.model.levels import (
 from magnetar.metadata.model.records import BookieRegistration, BrokerRegistration
 from magnetar.metadata.store import Delete, Put
 from testing.memory_store import MemoryStore
+from testing.released_version import released_environment
 
 KEYSPACE = Keyspace("one")
 
@@ -38,10 +39,14 @@ KEYSPACE = Keyspace("one")
     ("versions", "possible", "obstacle"),
     [
         (Versions(NEWEST_LEVEL, {"a": FEATURES, "b": FEATURES}), NEWEST_LEVEL, ""),
-        (Versions(FIRST_LEVEL, {"a": FEATURES, "b": FEATURES}), NEWEST_LEVEL, "`magnetar cluster level --raise`"),
-        (Versions(FIRST_LEVEL, {"a": FEATURES, "b": ()}), FIRST_LEVEL, "broker b runs an older version: upgrade it"),
+        (Versions(BASE_LEVEL, {"a": FEATURES, "b": FEATURES}), NEWEST_LEVEL, "`magnetar cluster level --raise`"),
+        (
+            Versions(BASE_LEVEL, {"a": FEATURES, "b": BASE_FEATURES}),
+            BASE_LEVEL,
+            "broker b runs an older version: upgrade it",
+        ),
         (Versions(NEWEST_LEVEL, {"a": [*FEATURES, "x"], "b": (), "c": ()}), NEWEST_LEVEL, "broker b (and 1 more) runs"),
-        (Versions(FIRST_LEVEL, {}), NEWEST_LEVEL, "--raise"),
+        (Versions(BASE_LEVEL, {}), NEWEST_LEVEL, "--raise"),
     ],
 )
 def test_a_feature_waits_for_every_broker_and_for_the_level(versions: Versions, possible: int, obstacle: str) -> None:
@@ -129,9 +134,10 @@ async def test_the_broker_that_has_to_be_upgraded_is_named() -> None:
         assert "broker old runs an older version" in await feature_blocker(store, KEYSPACE, SAFE_DEFAULTS)
 
 
-def test_the_upgrade_guide_lists_every_feature_at_its_level() -> None:
-    guide = (Path(__file__).parents[3] / "docs/operations/upgrade.md").read_text()
-    rows = re.findall(r"(?m)^\| (\d+) \|.*\|(.*)\|$", guide)
-    listed = [(name, int(level)) for level, names in rows for name in re.findall(r"`(.+?)`", names)]
-    assert sorted(listed) == sorted(FEATURE_LEVELS.items())
-    assert {int(level) for level, _ in rows} == set(range(FIRST_LEVEL, NEWEST_LEVEL + 1))
+def test_servers_and_brokers_name_every_feature_that_the_previous_release_looks_for(tmp_path):
+    program = "from magnetar.metadata.model import levels; print(*levels.FEATURES); print(*levels.BOOKIE_FEATURES)"
+    released = os.environ | released_environment(tmp_path, "df0637d0")
+    printed = subprocess.run([sys.executable, "-c", program], env=released, capture_output=True, text=True, check=True)
+    of_brokers, of_bookies = map(str.split, printed.stdout.splitlines())
+    assert Versions(BASE_LEVEL, {}).enabled() == of_brokers
+    assert (list(FEATURES), list(BOOKIE_FEATURES)) == ([*of_brokers, SAFE_DEFAULTS], [*of_bookies, SAFE_DEFAULTS])

@@ -13,8 +13,6 @@ from magnetar.client import EARLIEST, LATEST
 from magnetar.client._tooling.admin import aborted_ranges
 from magnetar.client.sync import connect
 from magnetar.managed_log.segments.cache import StoredEntry
-from magnetar.metadata.model.codec import encode_counter
-from magnetar.metadata.store import Put
 from magnetar.pipelines import Pipeline, read_table, run_pipeline
 from magnetar.pipelines._runtime.runner import PipelineRun
 from magnetar.pipelines._state.changelog import is_running
@@ -22,6 +20,7 @@ from magnetar.pipelines._tools.admin import describe_pipeline
 from magnetar.v1.admin_pb2 import AbortedRanges
 from testing.forked_standalone import standalone_addresses
 from testing.geo_admin import until
+from testing.older_servers import restore_without_former_shards
 from testing.open_transaction import publish_aborted
 from testing.undo_world import undoable_cluster
 
@@ -170,10 +169,11 @@ async def test_a_stopping_pipeline_passes_the_aborted_messages_at_the_end(number
     await numbers.check_complete()
 
 
-@pytest.mark.parametrize("level", [11, 12])
-async def test_a_restored_topic_that_ends_with_aborted_messages_is_recognized(numbers, level):
+@pytest.mark.parametrize("names_shards", [False, True])
+async def test_a_restored_topic_that_ends_with_aborted_messages_is_recognized(numbers, names_shards, monkeypatch):
     cluster = numbers.cluster
-    await cluster.store.txn([], [Put(cluster.keyspace.level(), encode_counter(level))])
+    if not names_shards:
+        restore_without_former_shards(monkeypatch)
     await cluster.admin.topics.policy("t", retention="1d")
     await numbers.publish("ccaaa")
     await numbers.run()

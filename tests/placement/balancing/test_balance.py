@@ -67,7 +67,7 @@ def test_the_shard_with_fewer_published_bytes_can_be_the_heavier_one(costly, che
     assert weights_of([BrokerLoad("a", (costly,)), BrokerLoad("b", (cheap,))])[1] > 0.75
 
 
-def test_measured_times_count_unless_an_older_broker_has_traffic() -> None:
+def test_measured_times_count_only_if_every_shard_has_one() -> None:
     def weights(*cores):
         return weights_of([BrokerLoad("a", (ShardLoad(n, MB, 1, cores=one),)) for n, one in enumerate(cores)])
 

@@ -23,7 +23,7 @@ from magnetar.metadata.model.records import (
     SubscriptionType,
     TopicRecord,
 )
-from magnetar.metadata.store import Delete, MetadataError, MetadataUnavailable, Operation, Put
+from magnetar.metadata.store import MetadataError, MetadataUnavailable, Operation, Put
 from magnetar.metadata.txns import layouts
 from magnetar.placement.resharding import reshard, reshard_task
 from magnetar.placement.resharding.reshard import EndedParent, NextStep, inherited_state, next_step
@@ -384,43 +384,6 @@ async def test_openings_during_a_cut_wait_for_its_outcome(topic: Topic) -> None:
         assert (await producer.open(done.children[0].shard_id, handle=3)).last_sequence == -1
 
 
-async def test_clients_that_do_not_follow_cuts_keep_their_shard_and_get_no_new_one(topic: Topic) -> None:
-    older = ProduceClient(topic.calls)
-    older.features = ()
-    async with older:
-        await older.open(topic.shard)
-        for mark, dry_run in ((b"", True), (b"mark", False)):
-            error = await refusal(topic.split(mark, dry_run=dry_run))
-            assert error.reason == REFUSED
-            assert "upgrade that client first (client=`ipv4:127.0.0.1:" in error.message
-        await older.publish(batch(0))
-        await older.responses(1)
-        await older.send(close={"handle": 1})
-        await eventually(lambda: not topic.broker.served.get(topic.shard).in_use)
-        error = await refusal(topic.split(b"by a broker", parts=2, parts_max=64, reason="it was busy"))
-        assert "upgrade that client first" in error.message, "it may come back, and could not publish"
-        done = await topic.split()
-        await older.send_open(done.children[0].shard_id, handle=2)
-        assert (await older.error()).error.reason == common_pb2.ERROR_REASON_UNSUPPORTED_VERSION
-
-
-async def test_a_client_that_does_not_follow_cuts_and_comes_while_one_is_prepared_keeps_its_shard(topic: Topic) -> None:
-    older = ProduceClient(topic.calls)
-    older.features = ()
-    async with older:
-
-        async def come(key: str) -> None:
-            if key.startswith(KEYSPACE.root + "ids/"):  # of the children
-                topic.cluster.store.after_get = None
-                await older.open(topic.shard)
-
-        await topic.broker.shard(TOPIC, topic.shard)
-        topic.cluster.store.after_get = come
-        assert "upgrade that client first" in (await refusal(topic.split())).message
-        await older.publish(batch(0))
-        await older.responses(1)
-
-
 async def test_producers_go_on_when_the_store_refuses_to_show_a_shard_that_was_cut(topic: Topic) -> None:
     refusals = [MetadataError("etcd refuses the request")]
 
@@ -501,13 +464,6 @@ async def test_a_deleted_topic_takes_its_new_shards_with_it(topic: Topic) -> Non
     await topic.split()
     await topic.calls.admin("DeleteTopic", admin_pb2.DeleteTopicRequest(topic=TOPIC), admin_pb2.DeleteTopicResponse)
     assert (await topic.cluster.store.range(KEYSPACE.shards_prefix())).items == ()
-
-
-async def test_nothing_is_cut_before_an_operator_has_raised_the_level_of_the_cluster(topic: Topic) -> None:
-    await topic.cluster.store.txn([], [Delete(KEYSPACE.level())])
-    for mark, dry_run in ((b"mark", False), (b"", True)):
-        assert "`magnetar cluster level --raise`" in (await refusal(topic.split(mark, dry_run=dry_run))).message
-    assert len((await topic.layout()).shards) == 1
 
 
 async def test_a_dry_run_names_the_shard_and_changes_nothing(topic: Topic) -> None:
@@ -680,28 +636,6 @@ async def test_shards_of_two_brokers_are_merged_by_the_owner_of_the_first(cluste
     error = await refusal(merge(connect(b), shards[0], shards[2], mark=b"another"))
     assert error.reason == REFUSED
     assert "was merged into" in error.message
-
-
-async def test_a_dry_run_of_a_merge_finds_an_older_client_at_the_other_broker(
-    cluster: Cluster, connect: Connect
-) -> None:
-    a = await cluster.start_broker("a")
-    shards = [shard.shard_id for shard in (await connect(a).create_topic(shards=2)).shards]
-    b = await cluster.start_broker("b")
-    await eventually(lambda: len(a.view.brokers()) == len(b.view.brokers()) == 2)
-    for shard_id, owner in zip(shards, (a, b), strict=True):
-        move = admin_pb2.MoveShardRequest(shard_id=shard_id, to_broker_id=owner.settings.id)
-        await connect(a).admin("MoveShard", move, admin_pb2.MoveShardResponse)
-    request = admin_pb2.MergeShardsRequest(topic=TOPIC, shard_ids=shards, dry_run=True)
-    assert (await connect(a).admin("MergeShards", request, admin_pb2.MergeShardsResponse)).cut.children
-    older = ProduceClient(connect(b))
-    older.features = ()
-    async with older:
-        await older.open(shards[1])
-        for asked in (a, b):
-            error = await refusal(connect(asked).admin("MergeShards", request, admin_pb2.MergeShardsResponse))
-            assert f"a producer of shard {shards[1]} has an older version" in error.message
-    assert b.served.get(shards[1]) is not None
 
 
 async def test_a_merge_pauses_no_shard_while_another_one_is_lost(

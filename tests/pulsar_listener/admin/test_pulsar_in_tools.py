@@ -5,12 +5,9 @@ from contextlib import closing
 import httpx
 import pytest
 
-from magnetar.client import OrderRefused, connect
 from magnetar.client.testing import StandaloneServer
 from magnetar.console.app import create_app
 from magnetar.console.data.query_cache import QueryCache
-from magnetar.metadata.model.codec import encode_counter
-from magnetar.metadata.store import Put
 from testing.broker_world import PATIENCE_S, TOPIC
 
 
@@ -66,14 +63,6 @@ def test_a_client_reconnects_to_a_restarted_test_server():
         assert [reader.read_next(20_000).data() for _ in range(2)] == [b"before", b"after"]
         listed = httpx.get(f"{server.http_url}/admin/v2/persistent/public/default", trust_env=False)
         assert listed.json() == [f"persistent://{TOPIC}"]
-
-
-async def test_the_policies_wait_for_their_feature_level(cluster):
-    await cluster.store.txn([], [Put(cluster.keyspace.level(), encode_counter(8))])
-    async with connect((await cluster.start_broker()).address) as client:
-        for values in ({"pulsar_deduplication": "off"}, {"pulsar_schemas": "none"}):
-            with pytest.raises(OrderRefused, match="cannot be set yet"):
-                await client.admin.cluster.policy(**values)
 
 
 async def test_why_does_not_blame_consumers_for_the_delay_of_a_producer(raw, native):

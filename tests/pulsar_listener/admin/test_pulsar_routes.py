@@ -13,8 +13,6 @@ from prometheus_client import CollectorRegistry
 from magnetar.http_api.callers import context_of
 from magnetar.http_api.formats import HttpRequest
 from magnetar.http_api.schemas import SchemaRest
-from magnetar.metadata.model.codec import encode_counter
-from magnetar.metadata.store import Put
 from magnetar.node.rpc import RpcError
 from magnetar.node.telemetry import HttpServer
 from magnetar.node.tls import ServerCertificate
@@ -438,12 +436,3 @@ async def test_with_access_control_only_this_machine_may_use_plain_http(ask, htt
     for peer in "192.0.2.1:5000", "2001:db8::1:5000", "":
         with pytest.raises(RpcError, match="use https"):
             await context_of(broker, replace(local, peer=peer), "requests", trusts_loopback=True)
-
-
-async def test_no_schema_gets_a_subject_that_an_older_broker_cannot_list(cluster, certificate, ca):
-    await cluster.store.txn([], [Put(cluster.keyspace.level(), encode_counter(9))])
-    async with http_client(await cluster.start_broker(pulsar_listen="127.0.0.1:0"), certificate, ca) as http:
-        for topic, status in ("ab", 200), ("a:b", 412):
-            response = await http.post(f"/admin/v2/schemas/public/default/{topic}/schema", json={"type": "STRING"})
-            assert response.status_code == status
-        assert (await http.get("/subjects")).json() == [":.pulsar:ab"]

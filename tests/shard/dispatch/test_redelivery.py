@@ -161,14 +161,8 @@ async def test_impossible_delays_are_refused_with_a_remedy(consume: Consume, sha
         assert response is not None
         assert response.error.reason == common_pb2.ERROR_REASON_INVALID_ARGUMENT
         assert "at most 24 hours" in response.error.message
-        broker.features._level = 2
-        response = await client.nack((1, 2), request_id=2, delay_ms=5)
-        assert response is not None
-        assert "magnetar cluster level --raise" in response.error.message
         assert not (await client.nack((1, 2), request_id=3)).HasField("error")  # type: ignore[union-attr]
         assert await counts(client.delivery()) == {1: 1}
-    async with consume() as client:
-        assert not client.hello.features
 
 
 async def test_a_consumer_that_stops_gets_nothing_more_and_can_still_acknowledge(consume: Consume, shard: int) -> None:

@@ -10,14 +10,11 @@ from prometheus_client import CollectorRegistry
 
 from magnetar.broker.stats import rate_shares
 from magnetar.client import EARLIEST, LATEST, Batching, InvalidArgument, OrderRefused, connect
-from magnetar.client._transport import connection
 from magnetar.metadata.model.limits import Scope
-from magnetar.metadata.store import Put
 from magnetar.node.scrapes import Scrapes
 from magnetar.shard.limits import held_responses, pacer, rates
 from magnetar.shard.metrics import LimitMetrics
 from magnetar.v1 import broker_pb2
-from testing.bookie_cluster import KEYSPACE
 from testing.broker_world import batch, eventually, sampled
 
 NAMESPACE = "public/default"
@@ -33,11 +30,6 @@ def short_intervals(monkeypatch):
     monkeypatch.setattr(held_responses, "NOTICE_S", 0.05)
     monkeypatch.setattr(pacer, "RECHECK_S", 0.05)
     monkeypatch.setattr(rate_shares, "INTERVAL_S", 0.05)
-
-
-@pytest.fixture
-def older_client(monkeypatch):
-    monkeypatch.setattr(connection, "FEATURES", ("elastic", "delivery", "kafka"))
 
 
 @pytest.fixture
@@ -107,13 +99,6 @@ async def test_rates_and_sizes_are_accepted_as_the_command_line_prints_them(clie
     assert (policy.quota_bytes, policy.retention_bytes, policy.split_above) == (2 << 30, 1000, 8_000_000)
     with pytest.raises(InvalidArgument, match=r"publish_bytes.*bits"):
         await client.admin.limits.namespace("a/b", publish_bytes="10Mb/s")
-
-
-async def test_limits_wait_for_the_feature_level(cluster, client) -> None:
-    await cluster.store.txn([], [Put(KEYSPACE.level(), b"6")])
-    with pytest.raises(OrderRefused, match="cluster level --raise"):
-        await client.admin.limits.namespace(NAMESPACE, topics=1)
-    assert await client.admin.limits.list() == []
 
 
 async def test_clients_without_limits_leave_nothing_behind(broker, client) -> None:
@@ -253,12 +238,6 @@ async def test_a_split_while_responses_are_held_stores_each_message_once(broker,
     assert sorted(await read(client)) == sorted(PAYLOADS)
 
 
-async def test_an_older_producer_gets_a_response_before_its_timeout(older_client, client, monkeypatch) -> None:
-    monkeypatch.setattr(held_responses, "OLDER_CLIENT_WAIT_S", 0.1)
-    await client.admin.limits.namespace(NAMESPACE, publish_messages=1)
-    await asyncio.wait_for(publish(client), 20)
-
-
 async def test_brokers_divide_a_rate_by_demand(cluster, broker, client) -> None:
     other = await cluster.start_broker("broker1")
     await client.admin.topics.create("orders", shards=32)
@@ -311,15 +290,6 @@ async def test_a_consumer_continues_in_the_middle_of_a_batch_after_reconnecting(
             consumer.ack(message)
 
 
-async def test_an_older_reader_gets_whole_batches_once_they_are_paid_for(older_client, client) -> None:
-    await publish(client)
-    await client.admin.limits.namespace(NAMESPACE, delivery_messages=1000)
-    began = monotonic()
-    async with client.reader("orders", stop=LATEST) as reader:
-        assert [len(one) async for one in reader.batches()] == [300]
-    assert monotonic() - began >= 0.29 - BURST_S
-
-
 # --- connections ---
 
 
@@ -337,14 +307,6 @@ async def test_a_connection_counts_once_and_one_too_many_is_rejected(broker, cli
                     assert f"the {scope} has reached its connection limit" in str(error)
             assert await second.admin.subscriptions.list("orders") == []
         assert await read(second) == [b"x"]
-
-
-async def test_an_older_client_is_rejected_with_a_reason_that_it_knows(older_client, broker, client) -> None:
-    await client.admin.limits.namespace(NAMESPACE, connections=1)
-    async with consumer_of(client, "stream"), connect(broker.address) as second:
-        with pytest.raises(OrderRefused, match="connection limit"):
-            await read(second)
-    assert sampled(broker.metrics.refusals, "magnetar_broker_refusals_total", reason="refused") == 1
 
 
 async def test_a_running_consumer_that_reconnects_waits_for_a_free_connection(broker, client) -> None:

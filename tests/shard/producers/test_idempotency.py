@@ -6,7 +6,7 @@ from magnetar.shard.producers import idempotency
 from magnetar.shard.producers.idempotency import FirstMessage, KeyTable
 from magnetar.shard.producers.snapshot import CHUNK_BYTES_MAX, DamagedProducerTable, restore_keys
 from magnetar.wire.batch import IDEMPOTENCY, Columns, MalformedBatch, encode_batch, parse_header
-from magnetar.wire.idempotency import checksums_in, fingerprint, fingerprints_in
+from magnetar.wire.idempotency import fingerprint, fingerprints_in
 
 A, B, C = (fingerprint(slot, None, b"request") for slot in (1, 2, 3))
 STORED = bytes.fromhex("e212280807 1210" + A.hex() + "1a08 0500000000000000 2208 6400000000000000")
@@ -29,21 +29,8 @@ def test_the_formats_are_fixed():
         restored([bytes.fromhex("e21212 1210") + A])
 
 
-def test_checksums_are_stored_only_when_the_feature_level_allows_it():
-    batch = encode_batch(Columns([b"", b"12 EUR"]), producer_id=bytes(16), epoch=0, previous=-1, last=1)
-    assert checksums_in(batch) == [1, 0xFA933434]
-    table = KeyTable(7)
-    table.remember({A: 1}, 4, 100, checksums_in(batch))
-    assert list(table.encoded()) == [STORED]
-    table.stores_checksums = True
-    stored = b"\xe2\x12\x2f" + STORED[3:] + b"\xa2\x15\x04" + bytes.fromhex("343493fa")
-    assert list(table.encoded()) == list(restored([stored]).encoded()) == [stored]
-    assert restored([stored]).first_message(A, 100) == FirstMessage(7, 5, 100, 0xFA933434)
-
-
 def test_a_full_chunk_fits_into_a_snapshot():
     table, numbers = KeyTable(1 << 62), range(idempotency.CHUNK_KEYS + 1)
-    table.stores_checksums = True
     table.remember({n.to_bytes(16): n for n in numbers}, 0, 0, numbers)
     assert [len(chunk) <= CHUNK_BYTES_MAX for chunk in table.encoded()] == [True, True]
 

@@ -90,7 +90,6 @@ class ScriptedLog:
             self.table.stored(self.table.take())
         return self.stored
 
-    stores_returned = True
     now_us = 0
 
     def time_us(self) -> int:

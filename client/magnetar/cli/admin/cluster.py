@@ -264,7 +264,7 @@ def check_rollout(
             note_crashed(await client.admin.brokers.crashed())
         levels = await client.admin.cluster.level()
         notices.extend(level_notices(levels.level))
-        return [*found, *level_blocker(levels.level, levels.possible_level)]
+        return [*found, *level_blocker(levels.level, levels.possible)]
 
     try:
         obstacles = run_with_client(server, timeout, body)
@@ -371,7 +371,7 @@ def level(
         [
             ("level", found.level),
             ("possible level", found.possible),
-            ("features", ", ".join(found.features) or "those of the first level"),
+            ("features", ", ".join(found.features)),
             *(("outdated broker", broker) for broker in found.outdated),
             *(("outdated bookie", bookie) for bookie in found.outdated_bookies),
         ]

@@ -113,7 +113,7 @@ async def _undo_commands(client: Client, pipeline: str) -> list[str]:
         return []
     commands = [undo_command(*undo_options(state, "", point, {}, is_deleted=True))]
     for topic, subscription in await subscriptions_of(client, pipeline):
-        if (point := await undo_point_if_known(topics, topic)) is not None and point.restores_parts:
+        if (point := await undo_point_if_known(topics, topic)) is not None:
             commands.append(undo_command(*undo_options(topic, subscription, point, DELETION_SCOPE, is_deleted=False)))
     return commands
 

@@ -18,7 +18,7 @@ async def warn_of_first_subscription(client: Client, topic: str, start: Position
 
     if start == EARLIEST and not where:
         return False
-    with suppress(MagnetarError):  # The command may work without these calls, for example on an older broker.
+    with suppress(MagnetarError):  # The command may work without these calls.
         found = await client.admin.topics.describe(topic, open_only=True)
         if found.subscriptions or not has_messages(found):
             return False

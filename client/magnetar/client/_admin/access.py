@@ -475,8 +475,6 @@ class AccessControl(AdminCalls):
         Returns:
             The resulting rule, and who loses access by the change.
 
-        Raises:
-            OrderRefused: The cluster's feature level is too low.
         """
         if rule is not None and rule not in get_args(GroupAclsName):
             raise InvalidArgument(f"rule must be optional or required (rule=`{rule}`)")

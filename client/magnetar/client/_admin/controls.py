@@ -7,7 +7,6 @@ from datetime import datetime
 from magnetar.client._core.names import full_topic
 from magnetar.client._core.text_forms import Duration, message_rate_of, pause_ms_of
 from magnetar.client._transport.admin_calls import AdminCalls
-from magnetar.client._transport.features import SUBSCRIPTION_CONTROLS, check_feature
 from magnetar.client.errors import InvalidArgument
 from magnetar.client.message import from_microseconds
 from magnetar.v1 import controls_pb2 as pb
@@ -76,7 +75,7 @@ class ControlCalls(AdminCalls):
             The subscription's pause and limits, with a notice if a TTL or a quota will drop its backlog meanwhile.
 
         Raises:
-            OrderRefused: The name is that of a Kafka consumer group, or the cluster's feature level is too low.
+            OrderRefused: The name is that of a Kafka consumer group.
             NotPrimary: The subscription is replicated, and this cluster is the standby.
         """
         request = pb.PauseSubscriptionRequest(
@@ -85,7 +84,6 @@ class ControlCalls(AdminCalls):
             duration_ms=0 if duration is None else pause_ms_of(duration),
             dry_run=dry_run,
         )
-        await self._check_level()
         done = await self._call("PauseSubscription", request, pb.PauseSubscriptionResponse)
         return SubscriptionControls(subscription, *controls_of(done.controls), notices=tuple(done.notices))
 
@@ -101,11 +99,10 @@ class ControlCalls(AdminCalls):
             Whether the subscription was paused.
 
         Raises:
-            OrderRefused: The name is that of a Kafka consumer group, or the cluster's feature level is too low.
+            OrderRefused: The name is that of a Kafka consumer group.
             NotPrimary: The subscription is replicated, and this cluster is the standby.
         """
         request = pb.ResumeSubscriptionRequest(topic=full_topic(topic), subscription=subscription, dry_run=dry_run)
-        await self._check_level()
         return (await self._call("ResumeSubscription", request, pb.ResumeSubscriptionResponse)).was_paused
 
     async def limit(
@@ -134,8 +131,8 @@ class ControlCalls(AdminCalls):
 
         Raises:
             InvalidArgument: The rate is below one message per minute, or the concurrency is below 1.
-            OrderRefused: The concurrency is for a stream or is lower than the number of shards, the name is that of a
-                Kafka consumer group, or the cluster's feature level is too low.
+            OrderRefused: The concurrency is for a stream or is lower than the number of shards, or the name is that of
+                a Kafka consumer group.
             NotPrimary: The subscription is replicated, and this cluster is the standby.
         """
         limits = {"rate": None if rate is None else message_rate_of(rate), "concurrency": _checked(concurrency)}
@@ -150,13 +147,9 @@ class ControlCalls(AdminCalls):
             concurrency=None if limits["concurrency"] is None else int(limits["concurrency"]),
             dry_run=dry_run or all(value is None for value in limits.values()),
         )
-        await self._check_level()
         done = await self._call("LimitSubscription", request, pb.LimitSubscriptionResponse)
         places = dict(sorted(done.places.items()))
         return SubscriptionControls(subscription, *controls_of(done.controls), places, tuple(done.notices))
-
-    async def _check_level(self) -> None:
-        await check_feature(self._brokers(), SUBSCRIPTION_CONTROLS, "subscriptions cannot be paused or limited")
 
 
 def _checked(concurrency: int | None) -> int | None:

@@ -79,7 +79,6 @@ class Limits(AdminCalls):
         Raises:
             InvalidArgument: A name or a value is invalid.
             NotAuthorized: Reading needs the permission `view`, and changing needs `operate`.
-            OrderRefused: The cluster's feature level is too low.
         """
         name = namespace if namespace == "*" else checked_namespace(namespace)
         return await self._configure(limits_pb2.ConfigureLimitsRequest(namespace=name, dry_run=dry_run), values, unset)

@@ -238,10 +238,6 @@ class PolicyDescription:
     below_policy: CopyShortfall | None = field(default=None, compare=False)
 
 
-_OF_COMPACTION = "cleanup", "compaction_lag", "compaction_max_lag", "compaction_ratio", "tombstone_retention"
-_OF_PULSAR = "pulsar_deduplication", "pulsar_schemas"
-
-
 class PolicyCalls(AdminCalls):
     """Base class of the admin APIs for objects that have a policy: topics, namespaces and the cluster."""
 
@@ -275,33 +271,11 @@ class PolicyCalls(AdminCalls):
             response = (await self._ask("DescribePolicy", asked, admin_pb2.DescribePolicyResponse)).policy
         else:
             response = await self._call("ConfigurePolicy", request, admin_pb2.ConfigurePolicyResponse)
-        if request.HasField("keeping") and not response.HasField("keeping"):
-            raise OrderRefused(
-                "the broker runs an older version, which does not support retention policies: upgrade it"
-            )
-        if not response.keeping.cleanup:
-            if any(values.get(name) is not None for name in _OF_COMPACTION):
-                raise OrderRefused("the broker runs an older version, which cannot compact topics: upgrade it")
-            response.keeping.cleanup = metadata_pb2.CLEANUP_DELETE
+        response.keeping.pulsar_schemas = response.keeping.pulsar_schemas or SCHEMA_RULE_DEFAULT
         if not response.keeping.HasField("compare_keys"):
-            if request.keeping.HasField("compare_keys"):
-                raise OrderRefused("the broker runs an older version, which always compares keys: upgrade it")
             response.keeping.compare_keys = True
         if not response.keeping.HasField("idempotency_window_us"):
-            if request.keeping.HasField("idempotency_window_us"):
-                raise OrderRefused("the broker runs an older version, which has no idempotency keys: upgrade it")
             response.keeping.idempotency_window_us = WINDOW_DEFAULT_US
-        if any(values.get(name) is not None and name not in response.sources for name in _OF_PULSAR):
-            raise OrderRefused("the broker runs an older version, which does not serve Pulsar's clients: upgrade it")
-        response.keeping.pulsar_schemas = response.keeping.pulsar_schemas or SCHEMA_RULE_DEFAULT
-        if request.HasField("placement") and not response.HasField("placement"):
-            raise OrderRefused("the broker runs an older version, which cannot set replicas or racks: upgrade it")
-        if request.HasField("geo") and not response.HasField("geo"):
-            raise OrderRefused("the broker runs an older version, which has no geo-replication: upgrade it")
-        if not response.HasField("tiering"):
-            if request.HasField("tiering"):
-                raise OrderRefused("the broker runs an older version, which has no tiered storage: upgrade it")
-            response.tiering.offload_after_us = NEVER_US
         if unknown := [name for name, value in values.items() if value is not None and name not in response.sources]:
             raise OrderRefused(f"the broker runs an older version, which has no setting {unknown[0]}: upgrade it")
         return _description(response)

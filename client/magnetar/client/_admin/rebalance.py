@@ -167,8 +167,7 @@ class Rebalance(LedgerVerifier):
             )
         request = rebalance_pb2.ListRebalanceMovesRequest(operation_id=operation, skip=skip, limit=count, active=active)
         page = await self._ask("ListRebalanceMoves", request, rebalance_pb2.ListRebalanceMovesResponse)
-        # A broker of an older version ignores `active`.
-        return tuple(move for move in map(move_of, page.moves) if not active or move.state == "PENDING")
+        return tuple(map(move_of, page.moves))
 
     async def throttle(self, operation: str, throttle: Throttle, *, dry_run: bool = False) -> RebalanceOperation:
         """Changes the operation's total copy rate limit, in bytes per second. "auto" lifts the limit."""

@@ -362,7 +362,7 @@ class ClusterHealth:
         healthy: Whether every ledger is fully replicated and every shard can be served.
         problems: Descriptions of what is wrong.
         notices: Descriptions of what could be improved.
-        findings: The problems and notices in machine-readable form. Empty if the broker runs an older version.
+        findings: The problems and notices in machine-readable form.
         incidents: The failed servers that explain some of the problems.
         cache_age_s: If the broker used cached topic, shard and ledger records, their maximum age. Otherwise None.
         down: The brokers that crashed, and the bookies that are not running. A server whose work others have taken over
@@ -606,7 +606,7 @@ class ClusterLevel:
     Attributes:
         level: The current level. It is never lowered, and brokers that do not support it must not run.
         possible: The highest level that all brokers and bookies support.
-        features: The enabled features: `elastic` (shards split and merge) and `delivery` (messages can be delayed).
+        features: The names of the enabled features.
         outdated: The ids of the brokers that keep `possible` below the newest level.
         outdated_bookies: The ids of the bookies that do not support the newest level.
     """

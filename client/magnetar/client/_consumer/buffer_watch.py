@@ -38,7 +38,7 @@ class BufferWatch:
     """
 
     def __init__(
-        self, receive_queue: ReceiveQueue, release: Callable[[], bool], smallest_buffer: Callable[[], int]
+        self, receive_queue: ReceiveQueue, release: Callable[[], None], smallest_buffer: Callable[[], int]
     ) -> None:
         self.is_on_demand = False
         self._receive_queue = receive_queue
@@ -73,10 +73,8 @@ class BufferWatch:
         taken, self._arrived, self._pace_timer = buffered_before + self._arrived - buffered, 0, None
         if buffered_before - taken > max(self._smallest_buffer(), INTERVALS_MAX * taken):
             self.is_on_demand = True
-            if self._release():
-                return
-            self.is_on_demand = False
-        if buffered:
+            self._release()
+        elif buffered:
             self._begin_interval(buffered)
 
     def _check(self) -> None:
@@ -88,6 +86,7 @@ class BufferWatch:
         loop = asyncio.get_running_loop()
         left_s = first.hold.arrived_s + RETURNED_AFTER_S - loop.time()
         self.is_on_demand = left_s <= 0
-        if not self.is_on_demand or not self._release():
-            self.is_on_demand = False
-            self._timer = loop.call_later(left_s if left_s > 0 else RETURNED_AFTER_S, self._check)
+        if self.is_on_demand:
+            self._release()
+        else:
+            self._timer = loop.call_later(left_s, self._check)

@@ -6,7 +6,7 @@ The core owns a `TopicConsumer` for each topic. `SingleTopic` has one, and `mult
 import asyncio
 import logging
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Set
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Set
 from contextlib import contextmanager
 from operator import length_hint
 from typing import Any, TypeVar
@@ -73,8 +73,6 @@ class ConsumerCore(ConsumerStatus, ABC):
         self.inherits_key_order = key_ordered is None
         self.where: Filter = ()
         self._logged_filters: set[Filter] = set()
-        self.check_support: Callable[[], Awaitable[None]] | None = None
-        """Is awaited before the consumer is opened, and raises MagnetarError if the cluster lacks a needed feature."""
         self._is_paused = False
         self.is_local = False
         """Whether geo-replication must leave the subscription out, because its user stores offsets of this cluster."""
@@ -418,17 +416,10 @@ class ConsumerCore(ConsumerStatus, ABC):
     def _smallest_buffer(self) -> int:
         return len(self.all_fetchers) * self.taken_at_once
 
-    def _release_buffered(self) -> bool:
-        """Releases all buffered messages.
-
-        Does nothing and returns False if a broker cannot be asked to stop delivering.
-        """
-        if not all(fetcher.stores_delays for fetcher in self.subscription_fetchers if fetcher.is_open):
-            return False
+    def _release_buffered(self) -> None:
         for batch in self.receive_queue.drop_all():
             batch.source.release(batch)
         self._wake_fetchers()
-        return True
 
     def overdue(self, shard_id: int, offset: int) -> None:
         for callback in self.on_overdue:

@@ -30,11 +30,10 @@ from magnetar.client._fetcher.stream_fetcher import StreamFetcher
 from magnetar.client._fetcher.subscription_fetcher import SubscriptionFetcher
 from magnetar.client._transport.broker_error import BrokerError
 from magnetar.client._transport.connection import ConsumeStream
-from magnetar.client._transport.features import SUBSCRIPTION_CONTROLS, check_feature
 from magnetar.client._transport.lookup import Layout, ShardLocation
 from magnetar.client._transport.reconnect import LinkContext
 from magnetar.client._transport.rpc import ADMIN_SERVICE
-from magnetar.client.errors import ClusterUnavailable, InvalidArgument, MagnetarError, OrderRefused
+from magnetar.client.errors import ClusterUnavailable, InvalidArgument, MagnetarError
 from magnetar.client.message import Message, MessageBatch
 from magnetar.client.positions import EARLIEST, LATEST, ReceivedShard, ShardPosition, position_before, start_position
 from magnetar.runtime.backoff import ExponentialBackoff
@@ -174,8 +173,6 @@ class TopicConsumer:
             async with asyncio.timeout(SEALED_S_MAX):
                 await self._opened(self.fetchers.keys)
         await self._opened(lambda: self._open & self.fetchers.keys())
-        if self.letters is not None and not all(fetcher.names_attempts for fetcher in self.open_fetchers):
-            raise OrderRefused("brokers of an older version do not support dead letters: upgrade them first")
 
     async def _first_layout(self) -> Layout:
         get = partial(self._cluster.layouts.get, self.topic, timeout_s=self._cluster.timeout_s, for_reading=True)
@@ -248,7 +245,6 @@ class TopicConsumer:
         request = controls_pb2.PauseSubscriptionRequest(
             topic=self.topic, subscription=self.core.subscription, duration_ms=duration_ms, only_extends=True
         )
-        await check_feature(self._cluster.brokers, SUBSCRIPTION_CONTROLS, "subscriptions cannot be paused")
         await self._cluster.brokers.call(ADMIN_SERVICE + "PauseSubscription", request.SerializeToString())
 
     async def stop(self) -> None:

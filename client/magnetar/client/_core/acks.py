@@ -33,12 +33,6 @@ DEFERRABLE_GROUPS_MAX = 128
 RANGES_PER_GROUP_MAX = 10_000
 """The maximum number of offset ranges in one group. This many take about 200 KiB in a request."""
 
-KEPT_BACK = -1
-"""A marker that replaces a message's delivery count in a `Hold`.
-
-It means that the application has nacked the message, and that the client waits out the delay before it tells the
-broker.
-"""
 
 OffsetRange = tuple[int, int]
 """A half-open range: start <= offset < end."""
@@ -257,15 +251,6 @@ class Hold:
             return False
         self.mask[index] = 0
         self.left -= 1
-        return True
-
-    def keep_back(self, index: int, count: int) -> bool:
-        """Like `drop`, but the message stays held until it is dropped with the count KEPT_BACK."""
-        if not self.drop(index, count):
-            return False
-        self.mask[index] = 1
-        self.left += 1
-        self.counts[index] = KEPT_BACK
         return True
 
     def ranges(self) -> Iterator[OffsetRange]:

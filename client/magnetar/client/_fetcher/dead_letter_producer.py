@@ -34,7 +34,6 @@ from magnetar.client._producer.receipts import EndOf, Receipt
 from magnetar.client._producer.router import Router
 from magnetar.client._producer.validation import MESSAGE_BYTES_MAX, too_large
 from magnetar.client._transport.connection import ProduceStream
-from magnetar.client._transport.features import check_delivery
 from magnetar.client._transport.lookup import Layout
 from magnetar.client._transport.reconnect import LinkContext
 from magnetar.client._transport.rpc import ADMIN_SERVICE
@@ -129,10 +128,8 @@ class DeadLetters:
     async def open(self) -> None:
         """Ensures that the topic exists, with a subscription that retains all its messages. Raises MagnetarError.
 
-        Broker support is checked first, because an older broker would create an ordinary topic and redeliver the
-        messages immediately. During an outage of the metadata store, the subscription is left until the first copy.
+        During an outage of the metadata store, the subscription is left until the first copy.
         """
-        await check_delivery(self._cluster.brokers, "dead letters are not supported")
         try:
             await self._prepare(min(PREPARE_S, self._cluster.timeout_s))
         except ClusterUnavailable:

@@ -44,7 +44,7 @@ from itertools import repeat
 from types import MappingProxyType
 from typing import Any, TypeAlias
 
-from magnetar.client._core.acks import KEPT_BACK, AckGroup, Hold, Holds, OffsetRange, ShardAcks, ranges_of
+from magnetar.client._core.acks import AckGroup, Hold, Holds, OffsetRange, ShardAcks, ranges_of
 from magnetar.client._core.completion import Completion
 from magnetar.client.message import MessageBatch
 from magnetar.wire import selection
@@ -535,22 +535,6 @@ class QueueHoldings(SubscriptionProgress):
         if hold is None or batch.generation != self.generation:
             return []
         indices = [index for index, count in _attempts(batch, hold) if hold.drop(index, count)]
-        self._holds.forget(hold)
-        return [batch.first_offset + index for index in indices]
-
-    def keep_back(self, batch: MessageBatch) -> list[int]:
-        """Like `release_batch`, but the broker is told only later, when the result is passed to `release_kept`."""
-        hold = batch.hold
-        if hold is None or batch.generation != self.generation:
-            return []
-        return [index for index, count in _attempts(batch, hold) if hold.keep_back(index, count)]
-
-    def release_kept(self, batch: MessageBatch, kept: Iterable[int]) -> list[int]:
-        """Releases messages that `keep_back` retained. Returns the offsets that no seek has made void since then."""
-        hold = batch.hold
-        if hold is None or batch.generation != self.generation:
-            return []
-        indices = [index for index in kept if hold.drop(index, KEPT_BACK)]
         self._holds.forget(hold)
         return [batch.first_offset + index for index in indices]
 

@@ -22,12 +22,9 @@ from magnetar.client._transport.broker_error import BrokerError
 from magnetar.client._transport.connection import ConsumeStream
 from magnetar.client._transport.lookup import ShardLocation
 from magnetar.client._transport.reconnect import LinkContext
-from magnetar.client.errors import InvalidArgument, MagnetarError, OrderRefused
+from magnetar.client.errors import InvalidArgument, MagnetarError
 from magnetar.client.message import MessageBatch
 from magnetar.v1 import broker_pb2
-
-KEPT_BACK_MAX = 10_000
-"""Maximum number of `nack` calls whose messages the client delays itself because the broker cannot."""
 
 _UNCONTROLLED = broker_pb2.DeliveryMode()
 
@@ -64,7 +61,6 @@ class QueueFetcher(SubscriptionFetcher):
         """Whether the broker still has credit from a budget that was replaced."""
         self._nacks = ShardNacks()
         self._named_asked = False
-        self._kept_back = 0
         self._is_key_ordered = False
         self._consumer_count = 0
         """How many consumers the shard's owner last reported. Its successor waits only for that many."""
@@ -101,8 +97,6 @@ class QueueFetcher(SubscriptionFetcher):
         letters = self._consumer.letters
         if letters is not None and batch.failed_attempts(index) + 1 >= letters.after:
             return letters.give_up_one(self, batch, index, reason)[0]
-        if not self._stores_delays:
-            return self.nack_batch(batch.part(index, index + 1), delay_s, reason)
         if delay_s is None:
             delay_s = self._core.redelivery.delay_s(batch.redelivery_count(index))
         return self.set_aside_one(batch, index, delay_s)[0]
@@ -110,8 +104,7 @@ class QueueFetcher(SubscriptionFetcher):
     def nack_batch(self, batch: MessageBatch, delay_s: float | None = None, reason: str = "") -> Completion:
         """Nacks all held messages of a batch. If no delay is given, the consumer's backoff applies.
 
-        Messages whose last attempt failed become dead letters. Raises OrderRefused if the broker cannot delay messages
-        yet.
+        Messages whose last attempt failed become dead letters.
         """
         letters = self._consumer.letters
         if letters is not None:
@@ -119,31 +112,9 @@ class QueueFetcher(SubscriptionFetcher):
             if given_up is not None:
                 nacked, _ = letters.give_up(self, given_up, reason)
                 return nacked if rest is None else Both(nacked, self.nack_batch(rest, delay_s, reason))
-        self._check_delay(delay_s)
         if delay_s is None:
             delay_s = self._core.redelivery.delay_s(max(map(batch.redelivery_count, range(len(batch)))))
-            if delay_s and not self._stores_delays:
-                return self._nack_later(batch, delay_s)
         return self._return(batch, delay_s, counted=True)
-
-    def _nack_later(self, batch: MessageBatch, delay_s: float) -> Completion:
-        """Keeps the messages in the client for the delay and then nacks them. Used if the broker cannot delay them.
-
-        In key-ordered mode they are nacked immediately, because later messages of their keys would overtake them during
-        the delay.
-        """
-        if self._core.key_ordered or self._kept_back >= KEPT_BACK_MAX:
-            return self._return(batch, 0.0, counted=True)
-
-        kept = self._progress.keep_back(batch)
-
-        def release() -> None:
-            self._kept_back -= 1
-            self._return_released(self._progress.release_kept(batch, kept), {}, 0.0, counted=True)
-
-        self._kept_back += 1
-        self._loop.call_later(delay_s, release)
-        return nothing_to_do()
 
     def release(self, batch: MessageBatch) -> None:
         self.is_passed_over = True
@@ -161,19 +132,11 @@ class QueueFetcher(SubscriptionFetcher):
         self.postpone(batch.part(index, index + 1), 0.0)
 
     def postpone(self, batch: MessageBatch, delay_s: float) -> Completion:
-        """Returns messages that the application has received, without counting an attempt. Raises OrderRefused."""
-        self._check_delay(delay_s)
+        """Returns messages that the application has received, without counting an attempt."""
         returned, offsets = self.set_aside(batch, delay_s, counted=False)
         if offsets and not delay_s:  # With a delay, `set_aside` has already withheld the later messages.
             self.withhold(self._first_of_slots(batch).keys())
         return returned
-
-    def _check_delay(self, delay_s: float | None) -> None:
-        if delay_s and not self._stores_delays:
-            raise OrderRefused(
-                "messages cannot be delayed at the cluster's current feature level: raise the level with `magnetar "
-                "cluster level --raise`, after which the cluster cannot be downgraded"
-            )
 
     def is_held(self, batch: MessageBatch, index: int) -> bool:
         """Returns whether this delivery attempt is held here, and was neither acknowledged nor nacked."""
@@ -330,13 +293,9 @@ class QueueFetcher(SubscriptionFetcher):
             nack.ranges.add(start=start, end=end)
         for start, end in group.keyless:
             nack.keyless.add(start=start, end=end)
-        if self._stores_delays:
-            nack.request_id = self._request(self._on_nack_response)
-            nack.delay_ms = group.delay_ms(self._loop.time())
-            self._nacks.sent(nack.request_id, group)
-        else:
-            # No response is needed, because the broker takes back all messages from a consumer that disconnects.
-            group.end()
+        nack.request_id = self._request(self._on_nack_response)
+        nack.delay_ms = group.delay_ms(self._loop.time())
+        self._nacks.sent(nack.request_id, group)
         return len(group.ranges) + len(group.keyless)
 
     # --- responses ---
@@ -431,8 +390,6 @@ class QueueFetcher(SubscriptionFetcher):
     def _open(self, stream: ConsumeStream) -> int:
         number = super()._open(stream)
         self._named_asked = False
-        if not self._stores_delays:
-            self._end_nacks()
         return number
 
     def _handle_closed(self) -> None:

@@ -465,7 +465,7 @@ class ShardFetcher(ShardLink[ConsumeStream]):
             messages, size_bytes = granted or (0, 0)
             slot_max = self._slot_limit
             if slot_max != self._slot_messages_max:
-                # Older brokers ignore the limit, and reject a credit that adds nothing.
+                # Brokers reject a credit that adds nothing.
                 self._slot_messages_max, size_bytes = slot_max, size_bytes or 1
                 request.credits.add(
                     handle=self._number, messages=messages, bytes=size_bytes, slot_messages_max=slot_max

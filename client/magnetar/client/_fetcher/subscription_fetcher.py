@@ -13,9 +13,8 @@ from magnetar.client._core.acks import RANGES_PER_GROUP_MAX, AckGroup, OffsetRan
 from magnetar.client._core.completion import Completion
 from magnetar.client._fetcher.progress import QueueHoldings, Seek, StreamPosition, Void
 from magnetar.client._fetcher.shard_fetcher import FetcherOwner, ShardFetcher
-from magnetar.client._transport.broker_error import NOT_OWNER, REFUSED, BrokerError, unavailable
+from magnetar.client._transport.broker_error import NOT_OWNER, BrokerError, unavailable
 from magnetar.client._transport.connection import ConsumeStream
-from magnetar.client._transport.features import DELIVERY
 from magnetar.client._transport.lookup import ShardLocation
 from magnetar.client._transport.reconnect import LinkContext
 from magnetar.client.errors import ClusterUnavailable, MagnetarError, TransactionConflict
@@ -72,8 +71,6 @@ class SubscriptionFetcher(ShardFetcher):
     ) -> None:
         super().__init__(cluster, topic, location, owner, progress, messages=messages, bytes_=bytes_)
         self._acks = self._progress.acks
-        self._stores_delays = False
-        """Whether the broker stores the redelivery counts and delays of nacked messages, and confirms nacks."""
         self._finish: Completion | None = None
         self._finish_id = 0
         self._dead = False
@@ -290,17 +287,8 @@ class SubscriptionFetcher(ShardFetcher):
     # --- requests ---
 
     @property
-    def stores_delays(self) -> bool:
-        return self._stores_delays
-
-    @property
-    def names_attempts(self) -> bool:
-        """Whether the broker has sent the IDs from which a dead letter's `Attempt` is built."""
-        return self._subscription_id != 0
-
-    @property
     def _understands_stop(self) -> bool:
-        return self._stores_delays
+        return True
 
     @property
     def _opens_with_credit(self) -> bool:
@@ -362,9 +350,8 @@ class SubscriptionFetcher(ShardFetcher):
     def _fill_close(self, request: broker_pb2.ConsumeRequest) -> None:
         self._finish_id = self._request(self._finished)
         close = request.close.add(handle=self._number, request_id=self._finish_id)
-        if self._stores_delays:
-            # The application received these messages, so they count as delivered.
-            add_ranges(close.taken, self._progress.held()[:RANGES_PER_GROUP_MAX], HELD_MESSAGES_MAX)
+        # The application received these messages, so they count as delivered.
+        add_ranges(close.taken, self._progress.held()[:RANGES_PER_GROUP_MAX], HELD_MESSAGES_MAX)
 
     def _fill_ack(self, request: broker_pb2.ConsumeRequest) -> int:
         request_id = self._request(self._on_ack_response)
@@ -508,15 +495,6 @@ class SubscriptionFetcher(ShardFetcher):
     # --- the connection ---
 
     def _open(self, stream: ConsumeStream) -> int:
-        self._stores_delays = DELIVERY in stream.features
-        if not self._stores_delays and self._consumer.start_of(self).HasField("shards"):
-            # Older brokers do not understand a start offset per shard, and would start at the shard's end instead.
-            raise BrokerError(
-                REFUSED,
-                "a subscription cannot start at a message id at the cluster's current feature level: start at a "
-                "publish time instead, or raise the level with `magnetar cluster level --raise`, after which the "
-                "cluster cannot be downgraded",
-            )
         self._is_stopped = False
         return super()._open(stream)
 

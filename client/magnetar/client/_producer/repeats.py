@@ -4,7 +4,7 @@ import logging
 from collections.abc import Sequence
 
 from magnetar.client._producer.batching import Batch
-from magnetar.client.errors import IdempotencyKeyReused, MagnetarError
+from magnetar.client.errors import IdempotencyKeyReused
 from magnetar.v1.common_pb2 import RepeatedMessage
 
 _REUSED = (
@@ -52,13 +52,6 @@ class ReuseWarnings:
                 "%s (topic=`%s` earlier_message=`%d:%d` times=`%d`)",
                 _REUSED, topic, reused[-1].shard_id, reused[-1].offset, self._count,
             )  # fmt: skip
-
-
-def without_idempotency_keys(batch: Batch, error: MagnetarError) -> list[Batch]:
-    """Divides a rejected batch. Its messages that have an idempotency key fail with the error."""
-    parts = _divided(batch, [(batch.shard, list((batch.fingerprints or {}).values()))])
-    parts[0].failed(error)
-    return parts
 
 
 def _divided(batch: Batch, groups: list[tuple[int, list[int]]]) -> list[Batch]:

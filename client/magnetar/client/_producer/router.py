@@ -37,7 +37,6 @@ from magnetar.client._producer.topic_rules import fitted, refusal
 from magnetar.client._producer.validation import MESSAGE_BYTES_MAX, too_large
 from magnetar.client._transport.broker_error import BrokerError
 from magnetar.client._transport.connection import ProduceStream
-from magnetar.client._transport.features import PULSAR_EXTRAS, check_feature
 from magnetar.client._transport.lookup import Layout
 from magnetar.client._transport.reconnect import LinkContext
 from magnetar.client._transport.rpc import BROKER_SERVICE
@@ -174,8 +173,6 @@ class Router:
             exclusive: Whether to fence all other producers of the topic.
         """
         self._loop = asyncio.get_running_loop()
-        if self.key_hash:
-            await check_feature(self._cluster.brokers, PULSAR_EXTRAS, "a producer cannot have a key_hash")
         await self._find_shards()
         if self.key_hash:
             self.slot_of = slots_by(self.key_hash, self._layout)

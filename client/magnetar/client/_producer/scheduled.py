@@ -25,7 +25,6 @@ from magnetar.client._producer.router import Router
 from magnetar.client._producer.sequences import Numbering
 from magnetar.client._producer.validation import MESSAGE_BYTES_MAX, IdempotencyKey, Key
 from magnetar.client._transport.bootstrap import Brokers
-from magnetar.client._transport.features import check_delivery
 from magnetar.client._transport.rpc import ADMIN_SERVICE
 from magnetar.client.errors import (
     ClientClosed,
@@ -183,7 +182,7 @@ class ScheduledSends:
     ) -> MessageId:
         """Sends a message to the schedule and waits until it is durable.
 
-        Raises the same errors as `Producer.send`, and OrderRefused while the cluster's feature level is too low.
+        Raises the same errors as `Producer.send`.
         """
         own = scheduled_properties(payload, properties, due_us, topic_bytes_max)
 
@@ -376,7 +375,6 @@ class ScheduledSends:
                 f"the topic's name is too long to add the suffix {SCHEDULE_SUFFIX} for its scheduled messages: use a "
                 f"shorter name (topic=`{self._topic}`)"
             )
-        await check_delivery(self._brokers, "scheduled messages are not supported")
         await self._check_name()  # A replaced producer must not take the name in the schedule from its successor.
         producer = await self._new_producer().__aenter__()
         try:

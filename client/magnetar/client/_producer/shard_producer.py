@@ -13,11 +13,10 @@ from typing import Protocol
 from magnetar.client._core.stored_sequences import StoredSequences
 from magnetar.client._producer.batching import Batch, Batching, PendingBatches
 from magnetar.client._producer.inflight import Known, ParentRange, ProducerChain, covered_by_parents
-from magnetar.client._producer.repeats import ReuseWarnings, refused_whole, without_idempotency_keys, without_repeats
+from magnetar.client._producer.repeats import ReuseWarnings, refused_whole, without_repeats
 from magnetar.client._producer.sequences import left_out
 from magnetar.client._producer.topic_rules import without_mixed_keys
 from magnetar.client._transport.broker_error import (
-    IDEMPOTENCY_UNSUPPORTED,
     OF_ONE_BATCH,
     QUOTA_EXCEEDED,
     REPEATED,
@@ -103,7 +102,6 @@ class ShardProducer(ShardLink[ProduceStream]):
         """The quota error for which the broker is holding producers back, or None if none is known."""
         self.sent_tag = b""
         self._producer = owner
-        self._checks_idempotency_keys = False
         self._reuse_warnings = ReuseWarnings()
         self._batches_max = math.inf
         """The limit on batches in flight. A repeated idempotency key lowers it, and each stored batch raises it.
@@ -172,15 +170,8 @@ class ShardProducer(ShardLink[ProduceStream]):
                 return self._sending(batch)
         return None
 
-    def _sending(self, batch: Batch) -> bytes | None:
-        """Returns the data of the chain's newest batch, unless the broker would ignore its idempotency keys."""
-        if batch.fingerprints and not self._checks_idempotency_keys:
-            words = "the broker runs an older version, which does not support idempotency keys: upgrade it"
-            refused = BrokerError(IDEMPOTENCY_UNSUPPORTED, words)
-            if self._stream is not None:
-                self._close(self._stream, opens_again=True)
-            self.ended(refused, batch.first)
-            return None
+    def _sending(self, batch: Batch) -> bytes:
+        """Returns the data of the chain's newest batch."""
         self.sent_tag = batch.tag
         return batch.data
 
@@ -249,7 +240,6 @@ class ShardProducer(ShardLink[ProduceStream]):
             # first sequence number from a former owner of the shard, which did not know of those messages. Both
             # producers would then use the same numbers, so renumber this producer's batches.
             producer.next_sequence = self.chain.renumber(opened.last_sequence, producer.next_sequence)
-        self._checks_idempotency_keys = opened.checks_idempotency_keys
         self.chain.gaps_above = opened.gaps_above if opened.HasField("gaps_above") else None
         ended = self.chain.opened(opened.last_sequence, recent, opened.window_bytes, parents)
         ended += self._end_covered(opened, parents)
@@ -310,9 +300,6 @@ class ShardProducer(ShardLink[ProduceStream]):
             elif refused.repeats:
                 rejected = self._replace(sequence, lambda batch: without_repeats(batch, refused.repeats, self.topic))
                 self._reuse_warnings.note(refused.repeats, self.topic)
-        elif refused.reason == IDEMPOTENCY_UNSUPPORTED:
-            refused.one_batch = True
-            rejected = self._replace(sequence, lambda batch: without_idempotency_keys(batch, refused.public()))
         elif refused.reason == ERROR_REASON_INVALID_ARGUMENT and self.chain.replace(sequence, self._separated):
             refused.one_batch = True
         elif sequence >= 0 and refused.reason in OF_ONE_BATCH:

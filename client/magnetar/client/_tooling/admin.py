@@ -92,7 +92,7 @@ async def aborted_ranges(
 ) -> list[range]:
     """Returns the ascending ranges of these offsets that the shard knows to belong to aborted transactions.
 
-    An older broker names none. With `only_first`, the ranges that do not fit into one response are left out.
+    With `only_first`, the ranges that do not fit into one response are left out.
     """
     found, first = list[range](), offsets.start
     while first < offsets.stop:

@@ -9,7 +9,6 @@ from magnetar.client._transport.bootstrap import NoBroker
 from magnetar.client._transport.broker_error import UNAUTHENTICATED, BrokerError, unavailable
 from magnetar.client._transport.contexts import NamedFile, PathLike, client_context, read_context
 from magnetar.client._transport.credentials import Credentials, credentials
-from magnetar.client._transport.features import LEASE_RETURNS, LEASES, check_feature
 from magnetar.client._transport.identities import Identities
 from magnetar.client._transport.rpc import NO_ANSWER, GrpcRpc
 from magnetar.client.client import Client
@@ -19,8 +18,6 @@ if TYPE_CHECKING:
 
 
 __all__ = [
-    "LEASES",
-    "LEASE_RETURNS",
     "NO_ANSWER",
     "UNAUTHENTICATED",
     "BrokerError",
@@ -32,20 +29,13 @@ __all__ = [
     "PathLike",
     "Portal",
     "asyncio_client_of",
-    "check_feature",
     "client_context",
     "credentials",
     "in_loop",
     "portal_of",
     "read_context",
-    "require_feature",
     "unavailable",
 ]
-
-
-async def require_feature(client: Client, feature: str, otherwise: str) -> None:
-    """Raises OrderRefused unless the cluster has enabled a feature. The error's message begins with `otherwise`."""
-    await check_feature(client._entered().brokers, feature, otherwise)
 
 
 def asyncio_client_of(client: sync.Client) -> Client:

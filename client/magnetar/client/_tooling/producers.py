@@ -24,7 +24,6 @@ __all__ = [
     "message_limit",
     "message_limit_if_missing",
     "next_sequence",
-    "require_tombstones",
     "send_columns",
     "send_in_key_order",
     "too_large",
@@ -67,11 +66,6 @@ async def message_limit_if_missing(client: Client, topic: str) -> int | None:
     """Returns what `message_limit` would return once the topic is created, or None if it exists or that is unknown."""
     limit = await client._entered().producing.layouts.limit_if_missing(topic)
     return None if limit is None else max(MESSAGE_BYTES_MAX, limit)
-
-
-async def require_tombstones(producer: Producer[Any]) -> None:
-    """Raises OrderRefused if the cluster's feature level does not allow tombstones."""
-    await producer._deletions.require()
 
 
 async def validate(producer: Producer[Any], rows: Sequence[Row], *, is_scheduled: bool) -> None:

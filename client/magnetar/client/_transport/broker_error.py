@@ -39,7 +39,6 @@ QUOTA_EXCEEDED = common_pb2.ERROR_REASON_QUOTA_EXCEEDED
 CONNECTION_LIMIT = common_pb2.ERROR_REASON_CONNECTION_LIMIT
 PROTOCOL_VIOLATION = common_pb2.ERROR_REASON_PROTOCOL_VIOLATION
 REPEATED = common_pb2.ERROR_REASON_REPEATED
-IDEMPOTENCY_UNSUPPORTED = common_pb2.ERROR_REASON_IDEMPOTENCY_UNSUPPORTED
 
 _PUBLIC: Mapping[int, type[MagnetarError]] = {
     common_pb2.ERROR_REASON_MALFORMED: InvalidArgument,
@@ -56,6 +55,7 @@ _PUBLIC: Mapping[int, type[MagnetarError]] = {
     common_pb2.ERROR_REASON_UNSUPPORTED_VERSION: MagnetarError,
     common_pb2.ERROR_REASON_OFFSET_TRIMMED: InvalidArgument,
     common_pb2.ERROR_REASON_REFUSED: OrderRefused,
+    common_pb2.ERROR_REASON_IDEMPOTENCY_UNSUPPORTED: OrderRefused,
     common_pb2.ERROR_REASON_SCHEMA_MISMATCH: SchemaMismatch,
     common_pb2.ERROR_REASON_ARCHIVE_DAMAGED: ArchiveDamaged,
     common_pb2.ERROR_REASON_TRANSACTION_ABORTED: TransactionAborted,
@@ -143,7 +143,7 @@ class BrokerError(Exception):
             return NotPrimary(self.message, self.primary)
         if kind is not None:
             return kind(self.message)
-        if self.reason in (CONNECTION_LIMIT, IDEMPOTENCY_UNSUPPORTED):
+        if self.reason == CONNECTION_LIMIT:
             return OrderRefused(self.message)
         if self.reason == QUOTA_EXCEEDED:
             return QuotaExceeded(self.message)

@@ -1,8 +1,7 @@
 """Combines concurrent lookups of layouts into few calls.
 
 A few lookups at a time are sent as calls of their own. Further ones queue, and are sent together, one call at a time.
-A lookup that such a call leaves open is sent alone after all, because another broker may be able to respond to it. So
-are all lookups while the brokers are too old for bulk calls.
+A lookup that such a call leaves open is sent alone after all, because another broker may be able to respond to it.
 """
 
 import asyncio
@@ -11,7 +10,7 @@ from collections import deque
 from collections.abc import Callable
 
 from magnetar.client._transport.bootstrap import Brokers
-from magnetar.client._transport.broker_error import UNAVAILABLE, UNSUPPORTED, BrokerError
+from magnetar.client._transport.broker_error import UNAVAILABLE, BrokerError
 from magnetar.client._transport.rpc import BROKER_SERVICE
 from magnetar.v1 import broker_pb2
 
@@ -20,8 +19,6 @@ ALONE_MAX = 4
 LEFT_OPEN_MAX = 64
 """The maximum number of concurrent calls for the lookups that bulk calls have left open."""
 TOPICS_PER_CALL_MAX = 100
-OLD_BROKERS_S = 60.0
-"""How long the client avoids a method that a broker did not know. The cluster may be upgraded meanwhile."""
 
 _BULK = BROKER_SERVICE + "ResolveTopics"
 
@@ -40,7 +37,7 @@ class Lookups:
         self._left_open = asyncio.Semaphore(LEFT_OPEN_MAX)
         self._queue: deque[_Lookup] = deque()
         self._task: asyncio.Task[None] | None = None
-        self._bulk_from = -math.inf
+        self._is_stopped = False
         self._answered_at = -math.inf
 
     async def resolve(self, request: broker_pb2.ResolveRequest, deadline: float) -> broker_pb2.ResolveResponse:
@@ -49,7 +46,7 @@ class Lookups:
         The deadline moves while the lookups that are ahead in the queue get their responses.
         """
         loop = asyncio.get_running_loop()
-        if self._alone < ALONE_MAX or loop.time() < self._bulk_from:
+        if self._alone < ALONE_MAX or self._is_stopped:
             self._alone += 1
             try:
                 return await self._ask_alone(request, deadline)
@@ -65,7 +62,7 @@ class Lookups:
             return await self._ask_alone(request, max(deadline, self._answered_at + timeout_s))
 
     async def stop(self) -> None:
-        self._bulk_from = math.inf
+        self._is_stopped = True
         if self._task is not None:
             self._task.cancel()
             await asyncio.wait({self._task})
@@ -106,7 +103,7 @@ class Lookups:
             outcome.cancel()
 
     async def _run(self) -> None:
-        while self._queue and asyncio.get_running_loop().time() >= self._bulk_from:
+        while self._queue and not self._is_stopped:
             taken = [self._queue.popleft() for _ in range(min(len(self._queue), TOPICS_PER_CALL_MAX))]
             try:
                 await self._call([lookup for lookup in taken if not lookup[1].done()])
@@ -126,8 +123,6 @@ class Lookups:
         try:
             reply = await self._brokers.ask_several(_BULK, data, math.inf, self._attempt_s(), _BULK, self._is_stale)
         except BrokerError as refused:
-            if refused.reason == UNSUPPORTED:
-                self._bulk_from = time() + OLD_BROKERS_S
             for _, outcome in () if refused.final else lookups:
                 _finish(outcome, refused.copy())
             return

@@ -32,6 +32,7 @@ from magnetar.client._transport.broker_error import (
     PROTOCOL_VIOLATION,
     UNAUTHENTICATED,
     UNAVAILABLE,
+    UNSUPPORTED,
     BrokerError,
     ClientEnded,
     unavailable,
@@ -87,12 +88,7 @@ UNREACHABLE_S = 0.1
 PROTOCOL_VERSION = 2
 CLIENT_NAME = "magnetar-python"
 FEATURES = ("elastic", "delivery", "kafka", "limits", "geo", "leases", "parts", "large-messages")
-"""The features that this client supports. elastic: producers follow shard splits and merges. delivery: stream consumers
-release shards. kafka: the client can read messages that Kafka clients published.
-limits: producers wait while they are throttled, and stream consumers and readers accept a batch in parts.
-geo: the client knows the error NOT_PRIMARY. leases: queue consumers can inherit key order.
-parts: a delivery may have only the selected messages of its batch. large-messages: a batch may have 64 MiB.
-"""
+"""Brokers of 0.6.0 withhold each feature that a client does not name, and later ones refuse it without the last."""
 
 _REQUEST_BATCHES_FIELD = 3
 _BATCHES_FIELD = 2
@@ -148,8 +144,6 @@ class BrokerStream[HandleT: (ProducerHandle, ConsumerHandle)](ABC):
         self.registered = address
         """The broker's address as it appears in layouts. Updated by the handshake."""
         self.cluster = self.cluster_id = ""
-        self.features: frozenset[str] = frozenset()
-        """The features that the cluster's feature level allows. Set by the handshake."""
         self.received_at = -math.inf
         """When the last frame after the handshake arrived."""
         self.frame_bytes_max = 0
@@ -262,10 +256,15 @@ class BrokerStream[HandleT: (ProducerHandle, ConsumerHandle)](ABC):
         hello, error = self._parse_hello(frame)
         if error is not None:
             raise BrokerError.of(error)
+        if not hello.grants_turns:
+            raise BrokerError(
+                UNSUPPORTED,
+                "the broker is older than 0.5.0, which this client no longer supports: upgrade the cluster, or use a "
+                f"client of its version (broker=`{self.address}`)",
+            )
         self.registered = hello.address or self.address
         if isinstance(stream, RoutedStream):
             stream.check_broker(self.registered)
-        self.features = frozenset(hello.features)
         self.cluster, self.cluster_id = hello.cluster, hello.cluster_id
 
     async def _talk(self, stream: RpcStream) -> None:
@@ -326,8 +325,7 @@ class ProduceStream(BrokerStream[ProducerHandle]):
 
     def __init__(self, rpc: BrokerRpc, address: str, ended: Callable[[], None]) -> None:
         self._control: deque[broker_pb2.ProduceRequest] = deque()
-        self._changes_max = 0
-        self._grants_turns = False
+        self._changes_max = 1
         self._turns: dict[int, bool] = {}
         """The handles that have asked for a turn, and whether each has got it."""
         self._waiting: deque[int] = deque()
@@ -412,7 +410,6 @@ class ProduceStream(BrokerStream[ProducerHandle]):
     def _parse_hello(self, frame: bytes) -> tuple[common_pb2.HelloReply, common_pb2.Error | None]:
         response = broker_pb2.ProduceResponse.FromString(frame)
         self._changes_max = response.hello.max_producer_changes
-        self._grants_turns = response.hello.grants_turns
         return response.hello, response.error if response.HasField("error") else None
 
     def _control_frame(self) -> broker_pb2.ProduceRequest:
@@ -433,7 +430,7 @@ class ProduceStream(BrokerStream[ProducerHandle]):
             number = self._waiting[0]
             handle = self._handles.get(number)
             next_size = handle.next_size() if handle is not None else 0
-            if (next_size > LARGE_BATCH_BYTES and self._grants_turns) or number in self._turns:
+            if next_size > LARGE_BATCH_BYTES or number in self._turns:
                 if batches:
                     break
                 if (frame := self._turn_frame(number, handle, next_size)) is not None:

@@ -14,8 +14,7 @@ from contextlib import suppress
 from itertools import islice
 
 from magnetar.client._transport.bootstrap import ATTEMPT_S_MAX, Brokers
-from magnetar.client._transport.broker_error import UNAVAILABLE, UNSUPPORTED, BrokerError
-from magnetar.client._transport.bulk_lookups import OLD_BROKERS_S
+from magnetar.client._transport.broker_error import UNAVAILABLE, BrokerError
 from magnetar.client._transport.rpc import BROKER_SERVICE, RpcStream
 from magnetar.runtime.backoff import ExponentialBackoff
 from magnetar.runtime.timeouts import stepped_timeout
@@ -40,7 +39,6 @@ class _Stream:
 
     Attributes:
         last: The brokers of the last response. None before the first response.
-        is_unsupported: Whether the broker is too old for the call.
         is_unreached: Whether the call ended because the broker is unavailable.
     """
 
@@ -53,7 +51,7 @@ class _Stream:
         self.address = address
         self.began = asyncio.get_running_loop().time()
         self.last: broker_pb2.FollowLayoutsResponse | None = None
-        self.is_unsupported = self.is_unreached = False
+        self.is_unreached = False
         self._brokers = brokers
         self._changed = changed
         self._unsent: dict[str, bool] = {}
@@ -73,7 +71,6 @@ class _Stream:
         try:
             await self._talk(self._brokers.stream(self.address, BROKER_SERVICE + "FollowLayouts"))
         except BrokerError as refused:
-            self.is_unsupported = refused.reason == UNSUPPORTED
             self.is_unreached = refused.reason == UNAVAILABLE
         except TimeoutError:
             pass
@@ -113,13 +110,9 @@ class LayoutFeed:
 
     Args:
         pushed: Called with each layout that arrives.
-        supported: Called with False when the brokers turn out to be too old, and with True when they no longer are.
     """
 
-    def __init__(
-        self, brokers: Brokers, pushed: Callable[[broker_pb2.Layout], None], supported: Callable[[bool], None]
-    ) -> None:
-        self.is_supported = True
+    def __init__(self, brokers: Brokers, pushed: Callable[[broker_pb2.Layout], None]) -> None:
         self.received_at = -math.inf
         """When the main stream or the spare stream last had a response."""
         self.connected_at = -math.inf
@@ -128,7 +121,6 @@ class LayoutFeed:
         self._responding: _Stream | None = None
         self._brokers = brokers
         self._pushed = pushed
-        self._supported = supported
         self._topics: dict[str, bool] = {}
         """The followed topics, and whether a broker has sent the layout and not reported the topic missing since."""
         self._main: _Stream | None = None
@@ -246,7 +238,6 @@ class LayoutFeed:
         listed, before = frozenset(response.brokers), self._listed
         self._listed = listed
         self._brokers.registered(listed - before)
-        self._set_supported(True)
         for topic in filter(self._topics.__contains__, response.missing):
             self._topics[topic] = False
         for layout in response.layouts:
@@ -263,14 +254,6 @@ class LayoutFeed:
         if spare is not None:
             self._responding = spare if spare.last is not None else None
             self._become_main(spare)
-        elif main.is_unsupported:
-            self._set_supported(False)
-            self._open_after(OLD_BROKERS_S)
         else:
             delay_s = self._delays.next_s(at_once=True)
             self._open_after(min(delay_s, UNREACHED_S_MAX) if main.is_unreached else delay_s)
-
-    def _set_supported(self, is_supported: bool) -> None:
-        if is_supported != self.is_supported:
-            self.is_supported = is_supported
-            self._supported(is_supported)

@@ -1,9 +1,9 @@
 """Topic layouts: a topic's shards and their owners, as last reported by the brokers.
 
 A layout is only a hint; the broker that receives a request decides whether it owns the shard. While the client uses a
-topic, a broker pushes the layout on every change (`layout_feed.py`, or `layout_watch.py` for older brokers). A producer
-or consumer that gets a response that contradicts its layout requests a new layout, and concurrent requests share one
-call (`bulk_lookups.py`). Both pushed and requested layouts go to all listeners of the topic.
+topic, a broker pushes the layout on every change (`layout_feed.py`). A producer or consumer that gets a response
+that contradicts its layout requests a new layout, and concurrent requests share one call (`bulk_lookups.py`). Both
+pushed and requested layouts go to all listeners of the topic.
 
 A broker without a session marks its layouts as stale, and the client uses them only as a last resort.
 """
@@ -20,18 +20,10 @@ from typing import NamedTuple
 from magnetar.client._transport.bootstrap import ATTEMPT_S_MAX, Brokers
 from magnetar.client._transport.bulk_lookups import ALONE_MAX, Lookups
 from magnetar.client._transport.layout_feed import LayoutFeed
-from magnetar.client._transport.layout_watch import LayoutWatch
 from magnetar.client._transport.rpc import BROKER_SERVICE
 from magnetar.client.errors import TopicNotFound
 from magnetar.runtime.shielding import shield
 from magnetar.v1 import broker_pb2, metadata_pb2
-
-WATCHES_MAX = 100
-"""The maximum number of topics whose layouts older brokers push.
-
-Each topic needs its own call, and a connection carries at most 256 concurrent calls. For further
-topics, the client requests the layout when something fails.
-"""
 
 CONFIRM_S = 0.5
 """How long a broker has to confirm that it owns a shard. After that the client assumes that the broker hangs."""
@@ -156,9 +148,8 @@ class Layouts:
         Each has a unique key for fast removal, because a program may have a thousand producers on hundreds of shards.
         """
         self._lookups = Lookups(brokers, lambda: ATTEMPT_S_MAX)
-        self._feed = LayoutFeed(brokers, self._receive, self._feed_supported)
+        self._feed = LayoutFeed(brokers, self._receive)
         self._pushed: dict[str, Layout] = {}
-        self._watches: dict[str, tuple[LayoutWatch, asyncio.Task[None]]] = {}
         self._can_watch = True
         self._overloaded_until = -math.inf
 
@@ -202,7 +193,7 @@ class Layouts:
     async def limit_if_missing(self, topic: str) -> int | None:
         """Returns the limit on a message that a missing topic would get, without creating the topic.
 
-        Returns None if the topic exists, if the client may not create it, or if the broker is too old to say.
+        Returns None if the topic exists, or if the client may not create it.
         """
         request = broker_pb2.ResolveRequest(topic=topic, accepts_stale=True, previews_missing=True)
         try:
@@ -246,18 +237,14 @@ class Layouts:
         return None if response is None else Layout.of(broker_pb2.ResolveResponse.FromString(response).layout)
 
     def suspect(self, topic: str) -> None:
-        """Handles a stall: requests the layout, and checks that an older broker that pushes it responds."""
+        """Handles a stall: requests the layout, unless it is pushed and the brokers are overloaded."""
         if not (self._feed.source(topic) and asyncio.get_running_loop().time() < self._overloaded_until):
             self.ask(topic)
-        if (watched := self._watches.get(topic)) is not None:
-            watched[0].suspect()
 
     def listen(self, topic: str, listener: Callable[[Layout], None]) -> Callable[[], None]:
         """Calls the listener with each new layout of the topic. Returns a function that removes the listener."""
         if topic not in self._listeners and self._can_watch:
             self._feed.add(topic)
-            if not self._feed.is_supported:
-                self._watch(topic)
         key, listeners = object(), self._listeners.setdefault(topic, {})
         listeners[key] = listener
 
@@ -267,14 +254,12 @@ class Layouts:
                 del self._listeners[topic]
                 self._pushed.pop(topic, None)
                 self._feed.remove(topic)
-                self._unwatch(topic)
 
         return end
 
     async def stop(self) -> None:
         """Ends the pushes, the bulk lookups and all `according_to` calls."""
-        tasks = [*(task for _, task in self._watches.values()), *self._confirming.values()]
-        self._watches = {}
+        tasks = list(self._confirming.values())
         self._can_watch = False
         for task in tasks:
             task.cancel()
@@ -330,19 +315,6 @@ class Layouts:
         if layout.topic in self._listeners:
             self._pushed[layout.topic] = layout
             self._notify(layout.topic, layout)
-
-    def _feed_supported(self, is_supported: bool) -> None:
-        for topic in self._listeners:
-            (self._unwatch if is_supported else self._watch)(topic)
-
-    def _watch(self, topic: str) -> None:
-        if len(self._watches) < WATCHES_MAX:
-            watch = LayoutWatch(self._brokers, topic)
-            self._watches[topic] = watch, asyncio.create_task(watch.run(self._receive), name=f"watch {topic}")
-
-    def _unwatch(self, topic: str) -> None:
-        if (watched := self._watches.pop(topic, None)) is not None:
-            watched[1].cancel()
 
 
 def _may_be_typo(topic: str, similar: str) -> bool:

@@ -5,7 +5,7 @@ from collections.abc import Coroutine, Sequence
 from contextlib import suppress
 from typing import Any, TypeVar
 
-from magnetar.client._transport.broker_error import BrokerError, ClientEnded, unavailable, wrong_server
+from magnetar.client._transport.broker_error import BrokerError, ClientEnded, wrong_server
 from magnetar.client._transport.credentials import Credentials
 from magnetar.client._transport.one_cluster import OneCluster
 from magnetar.client._transport.routes import DIRECT, PROBE_S, Path, Route
@@ -101,8 +101,6 @@ class RoutedRpc(GrpcRpc):
             await self._ask(path.bootstrap or address, PROBE_METHOD, b"", timeout_s, path.target(address))
         except BrokerError as refused:
             return refused
-        if path.bootstrap and not self.identities.names_itself(path.bootstrap):
-            return unavailable(f"brokers before 0.5.0 do not relay (relay=`{path.bootstrap}`)")
         return None
 
     async def answers_directly(self, address: str) -> bool:
@@ -193,7 +191,7 @@ class RoutedStream:
         await self._stream.close()
 
     def check_broker(self, registered: str) -> None:
-        """Raises BrokerError if the handshake names another broker. Brokers before 0.5.0 ignore a call's target."""
+        """Raises BrokerError if the handshake names another broker."""
         route = self._route
         if registered != route.address and (self._path.bootstrap or not route.is_configured):
             refused = wrong_server(f"the broker {registered} answers at this address", route.address)

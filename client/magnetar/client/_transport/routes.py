@@ -114,8 +114,7 @@ class Route:
         except TimeoutError:
             refused = unavailable(f"the broker cannot be reached directly (broker=`{self.address}`)")
         except BrokerError as error:
-            # A broker before 0.5.0 ignores the target, and redirects to the address that the call has named.
-            if (error.is_response or error.final) and not (path.bootstrap and error.owner == self.address):
+            if error.is_response or error.final:
                 raise
             refused = error
         finally:

@@ -242,9 +242,7 @@ class Channel(StdChannel):  # type: ignore[misc]
         return partial(_deliver, consumer, lease, self._leased_message(lease, consumer.no_ack))
 
     def _topics_to_pull(self, queue: str) -> list[str]:
-        topics = list(map(self._session.sender.create_queue, self._session.settings.topics_of(queue)))
-        self._session.check_level(topics[0])
-        return topics
+        return list(map(self._session.sender.create_queue, self._session.settings.topics_of(queue)))
 
     def _started_receiver(self) -> Receiver:
         if self._receiver is None:

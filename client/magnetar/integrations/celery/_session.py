@@ -80,7 +80,6 @@ class Session:
         self.transient: set[str] = set()
         self.revocations: Revocations | None = None
         self._wakers: dict[int, Waker] = {}
-        self._has_level = False
 
     def _probe(self, call: Call | None) -> None:
         """Raises GatewayUnavailable, which makes kombu pause before it connects again.
@@ -97,15 +96,6 @@ class Session:
         if (pid := os.getpid()) not in self._wakers:
             self._wakers[pid] = Waker()
         return self._wakers[pid]
-
-    def check_level(self, topic: str) -> None:
-        """Raises Refused if the cluster cannot release messages yet.
-
-        Each message that a worker returns would then use up an attempt, and could become a dead letter without running.
-        """
-        if not self._has_level:
-            self.gateways.post(self.gateways.queue_path(topic, "release"), {"receipts": []})
-            self._has_level = True
 
     def load_revocations(self) -> None:
         if self.revocations is None and self._apps:

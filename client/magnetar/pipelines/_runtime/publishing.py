@@ -10,8 +10,7 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import AsyncExitStack
 from typing import Any
 
-from magnetar.client import Client, InvalidArgument, OrderRefused, Producer, Receipt
-from magnetar.client._tooling.producers import require_tombstones
+from magnetar.client import Client, InvalidArgument, Producer, Receipt
 from magnetar.client._tooling.values import TOMBSTONE
 from magnetar.client.message import from_microseconds
 from magnetar.pipelines._model.functions import StepResult
@@ -225,8 +224,6 @@ class Publishing:
             self._producers[target] = await self._stack.enter_async_context(producer)
             # The stack unwinds in reverse, so sending is cancelled before the producer closes.
             self._stack.push_async_callback(self._cancel)
-        has_deletions = any(_is_deletion(row) for _, row in results)
-        deletion = await _deletion_payload(self._producers[target]) if has_deletions else b""
         at = 0
         while at < len(results):
             receipts, size = list[Receipt](), 0
@@ -234,7 +231,7 @@ class Publishing:
                 number, row = results[at]
                 if receipts and row.size_bytes > PUBLISHED_BYTES:
                     break  # The dead letter of a large row may need all of the producer's capacity.
-                payload = deletion if has_deletions and _is_deletion(row) else row.value
+                payload = TOMBSTONE if _is_deletion(row) else row.value
                 receipts.append(self._producers[target].send_nowait(payload, sequence=number, **_message(row)))
                 size += row.size_bytes
                 at += 1
@@ -245,15 +242,6 @@ class Publishing:
 def _is_deletion(row: StateRow) -> bool:
     """Returns whether a result deletes its key. A dead letter may also be empty, but it has properties."""
     return not row.value and row.message_key is not None and row.properties is None
-
-
-async def _deletion_payload(producer: Producer) -> bytes:
-    """Returns what is sent for a deletion: a tombstone, or an empty payload if the cluster has no tombstones yet."""
-    try:
-        await require_tombstones(producer)
-    except OrderRefused:
-        return b""
-    return TOMBSTONE
 
 
 def _message(row: StateRow) -> dict[str, Any]:

@@ -1,7 +1,6 @@
 """Reads, follows and raises a cluster's feature level in the metadata store. See `model/levels.py` for the rules."""
 
 import asyncio
-from collections.abc import Callable
 from contextlib import suppress
 
 import structlog
@@ -110,17 +109,15 @@ async def establish_base_level(store: MetadataStore, keyspace: Keyspace) -> None
 
 
 class EnabledFeatures:
-    """The set of features that the cluster's feature level enables.
+    """The features above the base level that the cluster's feature level enables.
 
-    A feature stays enabled because the level never decreases. An increase is noticed within seconds, and `on_raised` is
-    then called.
+    A feature stays enabled because the level never decreases. An increase is noticed within seconds.
     """
 
-    def __init__(self, store: MetadataStore, keyspace: Keyspace, on_raised: Callable[[], None]) -> None:
+    def __init__(self, store: MetadataStore, keyspace: Keyspace) -> None:
         self._store = store
         self._keyspace = keyspace
-        self._on_raised = on_raised
-        self._level = FIRST_LEVEL
+        self._level = BASE_LEVEL
 
     def __contains__(self, feature: object) -> bool:
         return isinstance(feature, str) and FEATURE_LEVELS[feature] <= self._level
@@ -130,11 +127,9 @@ class EnabledFeatures:
         return self._level
 
     async def read(self) -> None:
-        """Reads the feature level, and calls `on_raised` if it has increased. Raises MetadataUnavailable."""
+        """Reads the feature level. Raises MetadataUnavailable."""
         level = await read_level(self._store, self._keyspace)
-        if level > self._level:
-            self._level = level
-            self._on_raised()
+        self._level = max(self._level, level)
 
     async def follow(self) -> None:
         """Polls the feature level until it is the newest that this version knows."""

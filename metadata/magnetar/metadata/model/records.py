@@ -935,8 +935,8 @@ class SubscriptionRecord:
         exchange: Set in the link's subscription.
         key_order_changes: How often the key order of a queue was turned on or off. Unlike a flag, the number shows
             which of two records is newer.
-        is_key_order_protected: Whether a client that can inherit key order has asked for it. Older clients then cannot
-            turn it off, because they send the same request if the application says nothing about the order.
+        is_key_order_protected: Whether a client that can inherit key order has asked for it. Brokers of 0.6.0 then keep
+            older clients from turning it off.
         where: The filter. Only messages that match it are delivered.
         filter_changes: How often the filter was replaced. The number shows which of two records is newer.
         former_filters: The most recent filters before `where`, newest last. Consumers that name one can still attach.

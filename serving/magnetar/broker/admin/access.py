@@ -23,7 +23,6 @@ from magnetar.auth.grants import (
     is_locked_out,
     topics_cover,
 )
-from magnetar.auth.new_principals import check_storable_principal
 from magnetar.auth.static_tokens import PREFIX, new_token
 from magnetar.auth.stored_settings import change_settings
 from magnetar.broker.health.plaintext import read_plain_links
@@ -32,7 +31,6 @@ from magnetar.catalog.errors import checked_name, operation_refused, too_many_ch
 from magnetar.catalog.updates import RecordUpdater
 from magnetar.metadata import listing
 from magnetar.metadata.cluster.barrier import access_warning
-from magnetar.metadata.cluster.feature_level import feature_blocker
 from magnetar.metadata.cluster.linearizable import compare_with_present
 from magnetar.metadata.deletion import deleting
 from magnetar.metadata.model.access_codec import (
@@ -59,7 +57,6 @@ from magnetar.metadata.model.access_records import (
 )
 from magnetar.metadata.model.codec import DamagedRecord, decode_broker
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.model.levels import ACCESS, GEO, KAFKA_ACLS, VIEW
 from magnetar.metadata.model.records import BrokerRegistration
 from magnetar.metadata.store import (
     Compare,
@@ -77,9 +74,6 @@ from magnetar.node.rpc import Context, invalid_argument
 from magnetar.node.settings import BrokerSettings
 from magnetar.v1 import access_pb2 as pb
 from magnetar.wire.names import InvalidName, TopicName
-
-_FEATURE_OF = {Action.VIEW: VIEW, Action.REPLICATE: GEO}
-"""The actions that older brokers do not know, and the feature that each of them needs."""
 
 LISTED_AFTER_END_US = 30 * 86_400_000_000
 """How long an expired token is kept, so that operators can see which token a program is still using."""
@@ -119,10 +113,6 @@ class AccessAdmin:
             changed, change = _named(request.grant, wanted, stored.values(), context), _without(wanted.actions)
         else:
             _check_may_give(wanted, context)
-            await check_storable_principal(self._store, self._keyspace, wanted.principal)
-            for action, feature in _FEATURE_OF.items():
-                if action in wanted.actions and (why := await feature_blocker(self._store, self._keyspace, feature)):
-                    raise operation_refused(f"the {action.value} permission cannot be granted yet: {why}")
             changed, change = [wanted], _with(wanted, context.caller.principal, self._now_us())
         operator_stays: list[Compare] = []
         if request.revoke and Action.OPERATE in (wanted.actions or Action):
@@ -204,8 +194,6 @@ class AccessAdmin:
 
     @rpc("ChangeKafkaAcl", needs=Rule.GRANTS, changes=Changes.AUDITED)
     async def change_kafka_acl(self, request: pb.ChangeKafkaAclRequest, context: Context) -> pb.ChangeKafkaAclResponse:
-        if why := await feature_blocker(self._store, self._keyspace, KAFKA_ACLS):
-            raise operation_refused(f"Kafka's ACLs cannot be stored yet: {why}")
         await self._kafka_acls.change(_checked_acl(request.acl), request, context)
         warning = await access_warning(self._store) if request.revoke and not request.dry_run else ""
         return pb.ChangeKafkaAclResponse(warning=warning)
@@ -230,11 +218,8 @@ class AccessAdmin:
 
     async def _blockers(self, mode: AccessMode) -> list[str]:
         """Returns the reasons why the mode cannot be set yet, each with its remedy."""
-        if mode is AccessMode.OFF:
+        if mode is not AccessMode.ENFORCE:
             return []
-        blocker = await feature_blocker(self._store, self._keyspace, ACCESS)
-        if blocker or mode is AccessMode.OBSERVE:
-            return [blocker] if blocker else []
         blockers = await read_plain_links(self._store, self._keyspace)
         operators = [grant.principal for grant, _ in self._operators(self._grants(), self._view.known_tokens())]
         if is_locked_out(operators, await self._brokers()):

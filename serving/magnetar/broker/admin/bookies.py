@@ -19,7 +19,6 @@ from magnetar.catalog.updates import RecordUpdater
 from magnetar.ledger.placement.ensemble import unreachable
 from magnetar.ledger.placement.replication import Replication
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
-from magnetar.metadata.cluster.feature_level import feature_blocker
 from magnetar.metadata.cluster.linearizable import read_present
 from magnetar.metadata.deletion import deleting
 from magnetar.metadata.model.codec import (
@@ -32,7 +31,6 @@ from magnetar.metadata.model.codec import (
     encode_repair,
 )
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.model.levels import CORDONS, MAINTENANCE
 from magnetar.metadata.model.records import (
     NO_ENTRY,
     REPAIRED,
@@ -255,8 +253,6 @@ class BookieAdmin:
     ) -> repair_pb2.CordonBookiesResponse:
         """Cordons all of the bookies, or none. Too few other bookies are only a warning, because placement copes."""
         keys, found = self._keyspace, await self._cordons(request)
-        if obstacle := await feature_blocker(self._store, keys, CORDONS):
-            raise operation_refused(f"bookies cannot be cordoned yet: {obstacle}")
         new = [name for name, stored in found.items() if stored is None]
         drained, scopes = await self._drained(), await replication_scopes(self._store, keys, self._replicas)
         staying = [one for name, one in (await self._registered()).items() if name not in drained]
@@ -365,8 +361,6 @@ class BookieAdmin:
             raise invalid_argument(f"a maintenance lasts at most 7 days (duration_s=`{request.duration_s:g}`)")
         await self._check_known(bookie)
         until_us = now_us + int(request.duration_s * 1e6) if request.duration_s else 0
-        if until_us and (obstacle := await feature_blocker(self._store, keys, MAINTENANCE)):
-            raise operation_refused(f"bookies cannot be put in maintenance yet: {obstacle}")
 
         def change(settings: RepairSettings) -> RepairSettings:
             ends = settings.in_maintenance(now_us) | {bookie: until_us}

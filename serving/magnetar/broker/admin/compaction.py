@@ -9,9 +9,7 @@ from magnetar.catalog.layout import shard_of
 from magnetar.catalog.policy import InvalidPolicy, needs_active_segment
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.managed_log.errors import OffsetTrimmed, ReadFailed
-from magnetar.metadata.cluster.feature_level import feature_blocker
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.model.levels import COMPACTION
 from magnetar.metadata.model.records import TopicRecord
 from magnetar.metadata.store import MetadataStore
 from magnetar.node.authorization import Rule
@@ -67,8 +65,6 @@ class CompactionAdmin:
 
         An earlier release stored these settings without applying them.
         """
-        if blocker := await feature_blocker(self._store, self._keyspace, COMPACTION):
-            raise operation_refused(f"topics cannot be compacted yet: {blocker}")
 
         def change(record: TopicRecord) -> TopicRecord:
             return with_kafka_settings(record, {CLEANUP}) if is_only_requested(record) else record

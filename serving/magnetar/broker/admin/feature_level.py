@@ -29,7 +29,7 @@ class LevelAdmin:
     async def cluster_level(self, request: pb.ClusterLevelRequest, _context: Context) -> pb.ClusterLevelResponse:
         """Reports or raises the feature level.
 
-        Any client may read the level, because a client has to check it before scheduling messages.
+        Any client may read the level, because the clients of 0.6.0 check it before they use a feature.
         """
         # A lower level may have been raised meanwhile, and clients do not retry if a feature is missing.
         known = Versions(NEWEST_LEVEL, {}) if self._features.level == NEWEST_LEVEL and not request.raise_it else None

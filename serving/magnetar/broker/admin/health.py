@@ -36,7 +36,6 @@ from magnetar.metadata.listing import PAGE_KEYS, PAGE_PAUSE_S
 from magnetar.metadata.model.balancing import decode_settings
 from magnetar.metadata.model.codec import decode_broker, decode_loss, decode_restored
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.model.levels import ADDED_COPIES, BALANCING, COMPACTION, UNDO, Versions
 from magnetar.metadata.model.records import BrokerRegistration, Owner, Policy, Replicas
 from magnetar.metadata.store import MetadataStore
 from magnetar.node.authorization import Rule
@@ -185,13 +184,12 @@ class HealthAdmin:
         findings.of_bookies = [f"bookie {b.bookie_id}: {notice}" for b in bookies.values() for notice in b.notices]
         findings.of_bookies += in_maintenance(repair, self._now_us())
         findings.of_bookies += cordon_notices(bookies.values(), await self._records.cordoned(), in_use.scopes)
-        can_balance = len(bookies) > 1 and not versions.obstacle(BALANCING)
-        if can_balance and await self._store.get(self._keyspace.balancing()) is None:
+        if len(bookies) > 1 and await self._store.get(self._keyspace.balancing()) is None:
             findings.of_bookies.append(
                 "bookies are not balanced automatically: turn that on with `magnetar rebalance auto --on`, or choose "
                 "--off to hide this notice"
             )
-        if not versions.obstacle(UNDO) and await self._store.get(self._keyspace.undo()) is None:
+        if await self._store.get(self._keyspace.undo()) is None:
             findings.of_bookies.append(NOT_CHOSEN)
         findings.of_brokers += without_kafka_port(brokers.values()) + without_pulsar_port(brokers.values())
         findings.of_brokers += unfinished_restores(summaries.topics)
@@ -204,7 +202,7 @@ class HealthAdmin:
                 if shard.lineage is not None:
                     sealed.shard(shard.lineage)
         similar = SimilarLedgers(bookies.values())
-        findings.copies = await self._copy_findings(summaries, policies, brokers.values(), versions)
+        findings.copies = await self._copy_findings(summaries, policies, brokers.values())
         async for ledgers in _in_slices(summaries.ledgers):
             similar.add(ledgers)
             findings.copies.add(ledgers)
@@ -217,8 +215,7 @@ class HealthAdmin:
             losses = [decode_loss(item.value) async for item in self._records.under(self._keyspace.losses_prefix())]
             findings.lost_since_us = {loss.bookie_id: loss.since_us for loss in losses}
         await self._held_shards.add_to(findings, sealed)
-        if not versions.obstacle(COMPACTION):
-            findings.uncompacted = uncompacted
+        findings.uncompacted = uncompacted
         return findings
 
     async def _copy_findings(
@@ -226,13 +223,12 @@ class HealthAdmin:
         summaries: Summaries,
         policies: Mapping[str, Policy],
         brokers: Iterable[BrokerRegistration],
-        versions: Versions,
     ) -> CopyFindings:
         defaults = defaults_of(brokers) | {self._replicas}
         balancing = await self._store.get(self._keyspace.balancing())
         is_balancing = balancing is not None and decode_settings(balancing.value).enabled
         promises = promises_in(summaries, policies, defaults)
-        return CopyFindings(promises, defaults, versions.obstacle(ADDED_COPIES), is_balancing)
+        return CopyFindings(promises, defaults, is_balancing)
 
     async def _check_topics(
         self, summaries: Summaries, policies: Mapping[str, Policy]

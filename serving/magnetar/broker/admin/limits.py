@@ -4,12 +4,9 @@ import asyncio
 from collections.abc import Mapping
 
 from magnetar.auth.grants import checked_principal
-from magnetar.auth.new_principals import check_storable_principal
-from magnetar.catalog.errors import namespace_name, operation_refused
+from magnetar.catalog.errors import namespace_name
 from magnetar.catalog.limit_records import LimitRecords, effective_limits
-from magnetar.metadata.cluster.feature_level import feature_blocker
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.model.levels import LIMITS, SIZE_CEILINGS
 from magnetar.metadata.model.limits import (
     EACH,
     LIMIT_NAMES,
@@ -51,12 +48,8 @@ class LimitAdmin:
             raise invalid_argument(f"there is no limit {min(unknown)[:100]!r}: use one of {', '.join(LIMIT_NAMES)}")
         if both := unset & values.keys():
             raise invalid_argument(f"the request both sets and unsets {min(both)}: do only one of these")
-        if values and (blocker := await feature_blocker(self._store, self._keyspace, LIMITS)):
-            raise operation_refused(f"limits cannot be set yet: {blocker}")
-        if values:
-            await check_storable_principal(self._store, self._keyspace, request.principal)
         if "max_message_bytes" in values:
-            await self._check_ceiling(scope, values["max_message_bytes"])
+            _check_ceiling(scope, values["max_message_bytes"])
 
         def change(policy: LimitPolicy) -> LimitPolicy:
             return {name: value for name, value in {**policy, **values}.items() if name not in unset}
@@ -74,23 +67,22 @@ class LimitAdmin:
         policies = await self._records.all()
         return pb.ListLimitsResponse(limits=[_described(policies, one) for one in sorted(policies)])
 
-    async def _check_ceiling(self, scope: Scope, size_bytes: int) -> None:
-        if scope.kind != NAMESPACE:
-            raise invalid_argument("only a namespace can have max_message_bytes: set it for the principal's namespaces")
-        if size_bytes and not DEFAULT_MESSAGE_BYTES <= size_bytes <= LARGEST_MESSAGE_BYTES:
-            raise invalid_argument(
-                "max_message_bytes caps the policies that raise the default size: choose 5MiB to 64MiB, or 0 for no "
-                f"limit (bytes=`{size_bytes}`)"
-            )
-        if blocker := await feature_blocker(self._store, self._keyspace, SIZE_CEILINGS):
-            raise operation_refused(f"max_message_bytes cannot be limited yet: {blocker}")
-
     async def _applied(self, scope: Scope, policy: LimitPolicy) -> None:
         """Waits briefly until this broker enforces the policy, so that it applies to the caller's next request."""
         for _ in range(APPLIED_CHECKS):
             if self._records.known.get(scope, {}) == policy:
                 return
             await asyncio.sleep(APPLIED_CHECK_S)
+
+
+def _check_ceiling(scope: Scope, size_bytes: int) -> None:
+    if scope.kind != NAMESPACE:
+        raise invalid_argument("only a namespace can have max_message_bytes: set it for the principal's namespaces")
+    if size_bytes and not DEFAULT_MESSAGE_BYTES <= size_bytes <= LARGEST_MESSAGE_BYTES:
+        raise invalid_argument(
+            "max_message_bytes caps the policies that raise the default size: choose 5MiB to 64MiB, or 0 for no "
+            f"limit (bytes=`{size_bytes}`)"
+        )
 
 
 def _scope(request: pb.ConfigureLimitsRequest) -> Scope:

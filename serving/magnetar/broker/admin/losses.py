@@ -13,11 +13,9 @@ from magnetar.managed_log.errors import LogError
 from magnetar.managed_log.losses import lost_offsets, substitutes
 from magnetar.managed_log.tier_access import TierAccess
 from magnetar.metadata.cluster.cluster_records import ClusterRecords, segments
-from magnetar.metadata.cluster.feature_level import feature_blocker
 from magnetar.metadata.cluster.linearizable import compare_with_present
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.leader_epochs import with_loss
-from magnetar.metadata.model.levels import IDENTITY, LOSSES
 from magnetar.metadata.model.records import (
     NEVER_LINKED,
     NO_ENTRY,
@@ -69,8 +67,6 @@ class LossAdmin:
             response = await self._look(record, topic)
             if request.accept_loss and response.needed:
                 _check_responded(response)
-                if blocker := await feature_blocker(self._store, self._keyspace, LOSSES):
-                    raise _refused(blocker)
                 await self._check_not_archived(record)
                 await self._stop_replication(record, topic)
                 await self._accept(record, topic)
@@ -192,8 +188,7 @@ class LossAdmin:
         found = await self._topics.find(topic) if topic else None
         if found is None or found.record.is_hidden or not found.record.partitions:
             return
-        if not await feature_blocker(self._store, self._keyspace, IDENTITY):
-            self._topics.written(await self._topics.change(topic, partial(with_loss, lost=lost)))
+        self._topics.written(await self._topics.change(topic, partial(with_loss, lost=lost)))
 
     async def _accept(self, record: LedgerRecord, topic: str) -> None:
         if record.state is not LedgerState.CLOSED:

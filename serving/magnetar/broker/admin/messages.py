@@ -135,8 +135,6 @@ class MessageAdmin:
 
     async def _with_local_id(self, topic: str, request: pb.SkipMessagesRequest) -> pb.SkipMessagesRequest:
         """Returns the request to cancel a scheduled message, with the id that the message has in this cluster."""
-        if not self._geo().keeps_identity():
-            return request
         if (local := await self._find_scheduled(topic, request)) is None:
             await check_arrived(self._topics, self._geo(), topic, request.shard_id, request.offset)
             local = await self._find_scheduled(topic, request)  # The message may have arrived in the meantime.
@@ -161,7 +159,7 @@ class MessageAdmin:
         return local if local != request or local.shard_id in shard_ids(layout) else None
 
     async def _skip_here(self, shard: ServedShard, name: str, part: pb.SkipMessagesRequest) -> pb.SkipMessagesResponse:
-        if name == LINK and part.ranges and not part.dry_run and self._geo().keeps_identity():
+        if name == LINK and part.ranges and not part.dry_run:
             end = max(one.end_offset for one in part.ranges)
             await self._topics.change(shard.topic, lambda record: with_gap(record, shard.shard_id, end))
         if name == SCHEDULE_SUBSCRIPTION and not part.dry_run:

@@ -3,7 +3,6 @@
 import asyncio
 from collections.abc import Sequence
 from dataclasses import asdict, replace
-from operator import attrgetter
 
 from magnetar.broker.health.copies import CopyFindings, promises_in
 from magnetar.broker.health.record_cache import RecordCache
@@ -19,7 +18,6 @@ from magnetar.ledger.placement.ensemble import members_possible
 from magnetar.ledger.placement.replication import Replication
 from magnetar.ledger.transport.bookie_rpc import Bookies
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
-from magnetar.metadata.cluster.feature_level import feature_blocker
 from magnetar.metadata.model.codec import (
     DamagedRecord,
     geo_policy_from_message,
@@ -34,18 +32,6 @@ from magnetar.metadata.model.codec import (
     tiering_policy_to_message,
 )
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.model.levels import (
-    COMPACTION,
-    COMPARE_KEYS,
-    DELIVERY,
-    GEO,
-    IDEMPOTENCY,
-    LARGE_MESSAGES,
-    PAYLOAD_CHECKSUMS,
-    PLACEMENT,
-    PULSAR,
-    UNDO,
-)
 from magnetar.metadata.model.records import (
     NEVER_OFFLOAD,
     AutoScaling,
@@ -67,25 +53,6 @@ from magnetar.v1 import admin_pb2 as pb
 
 COUNT_S = 10.0
 """How long a change of the replicas may take to count the ledgers that it affects."""
-
-_FEATURES = (
-    (DELIVERY, attrgetter("keeping"), "retention policies cannot be set"),
-    (COMPARE_KEYS, attrgetter("keeping.compare_keys"), "compare_keys cannot be set"),
-    (IDEMPOTENCY, attrgetter("keeping.idempotency_window_us"), "idempotency_window cannot be set"),
-    (PAYLOAD_CHECKSUMS, attrgetter("keeping.strict_idempotency"), "strict_idempotency cannot be set"),
-    (
-        PULSAR,
-        attrgetter("keeping.pulsar_deduplication", "keeping.pulsar_schemas"),
-        "the policies for Pulsar's clients cannot be set",
-    ),
-    (UNDO, attrgetter("keeping.erase_deleted"), "erase_deleted cannot be set"),
-    (LARGE_MESSAGES, attrgetter("keeping.max_message_bytes"), "max_message_bytes cannot be set"),
-    (GEO, attrgetter("geo"), "geo-replication cannot be configured"),
-)
-"""The feature that a change of each part of a policy needs, and the start of the error without that feature.
-
-Older brokers would drop the fields that they do not know, and might then delete messages early.
-"""
 
 
 class PolicyAdmin:
@@ -221,10 +188,6 @@ class PolicyAdmin:
             await self._check_placement(applied.placement, applied_before.placement)
         if record is not None and record.partitions and values.scaling.auto is AutoScaling.ON:
             raise operation_refused(f"the topic has partitions, which never split or merge (topic=`{record.topic}`)")
-        for feature, part_of, refusal in _FEATURES:
-            is_changed = part_of(before) != part_of(after)
-            if is_changed and (blocker := await feature_blocker(self._store, self._keyspace, feature)):
-                raise operation_refused(f"{refusal} yet: {blocker}")
         if before.keeping != after.keeping:
             await self._check_compaction(record, after, values.keeping, applied.keeping)
         if (size_bytes := applied.keeping.max_message_bytes) and before.keeping != after.keeping:
@@ -267,8 +230,6 @@ class PolicyAdmin:
         """Checks the new policy `own`, which results from setting `values`. Raises InvalidPolicy or RpcError."""
         durations = values.compaction_lag_us, values.compaction_max_lag_us, values.tombstone_retention_us
         is_set = any(value is not None for value in (values.cleanup, values.compaction_ratio, *durations))
-        if is_set and (blocker := await feature_blocker(self._store, self._keyspace, COMPACTION)):
-            raise operation_refused(f"compaction cannot be configured yet: {blocker}")
         if is_set:
             check_lags(applied)
         if record is None and values.cleanup is not None:
@@ -290,21 +251,18 @@ class PolicyAdmin:
             )
 
     async def _check_tiering(self, values: TieringPolicy, record: TopicRecord | None, dry_run: bool) -> None:
-        await self._tier.check_level()
         if _offloads(values):
             if record is not None and (reason := why_never_offloaded(record)):
                 raise operation_refused(f"{reason} (topic=`{record.topic}`)")
             await self._tier.ensure_store(dry_run=dry_run)
 
     async def _check_placement(self, applied: PlacementPolicy, before: PlacementPolicy) -> None:
-        """Rejects a placement policy that older servers would ignore, or for which the cluster has too few bookies.
+        """Rejects a placement policy for which the cluster has too few bookies.
 
         A change is allowed if the cluster lacks no more bookies for the new policy than for the old one, so that an
         operator can relax the policy during an outage.
         """
         check_placement(applied, self._replicas)
-        if blocker := await feature_blocker(self._store, self._keyspace, PLACEMENT):
-            raise operation_refused(f"replicas and racks cannot be set yet: {blocker}")
         writable = [bookie for bookie in self._bookies.registered() if bookie.state is BookieState.WRITABLE]
         old, new = (Replication.of_policy(policy, self._replicas) for policy in (before, applied))
         vacant_before = max(0, old.replicas.ensemble_size - members_possible(writable, old.rack_members_max))

@@ -13,10 +13,8 @@ from magnetar.broker.admin.bookies import BookieAdmin
 from magnetar.catalog.errors import topic_name
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
-from magnetar.metadata.cluster.feature_level import feature_blocker
 from magnetar.metadata.model.codec import encode_operation
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.model.levels import BALANCING
 from magnetar.metadata.model.records import (
     NEW_COPY,
     CopyMove,
@@ -89,8 +87,6 @@ class RebalanceAdmin:
         return _shard_plan(await self._shard_operations.plan(shards))
 
     async def _check_drain(self, bookies: Sequence[str]) -> tuple[Sequence[Compare], Sequence[str]]:
-        if obstacle := await feature_blocker(self._store, self._keyspace, BALANCING):
-            raise InvalidOperation(f"a plan cannot drain bookies yet: {obstacle}")
         checked = await self._bookies.check_drain(bookies)
         for name in bookies:
             if await self._store.get(self._keyspace.bookie_drain(name)) is not None:

@@ -7,7 +7,6 @@ from dataclasses import replace
 from typing import Any
 
 from magnetar.broker.health.checks import unknown_copies
-from magnetar.catalog.errors import operation_refused
 from magnetar.catalog.updates import RecordUpdater
 from magnetar.ledger.transport.bookie_rpc import Pace
 from magnetar.ledger.transport.bookie_wire import pace_message
@@ -15,7 +14,6 @@ from magnetar.managed_log.tier_access import TierAccess
 from magnetar.metadata import listing
 from magnetar.metadata.cluster.backup_archives import unknown_archives
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
-from magnetar.metadata.cluster.feature_level import feature_blocker
 from magnetar.metadata.model.balancing import (
     BalancingSettings,
     BalancingState,
@@ -27,7 +25,6 @@ from magnetar.metadata.model.balancing import (
 )
 from magnetar.metadata.model.codec import decode_bookie, decode_loss, decode_repair, encode_repair
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.model.levels import BALANCING, MAINTENANCE
 from magnetar.metadata.model.records import NEW_COPY, VACANT, CopyTask, OperationState, RepairSettings
 from magnetar.metadata.store import Delete, MetadataStore, Put, absent
 from magnetar.node.authorization import Rule
@@ -70,8 +67,6 @@ class RepairAdmin:
         self, request: pb.ConfigureRepairRequest, _context: Context
     ) -> pb.ConfigureRepairResponse:
         updater = RecordUpdater(self._store, self._keyspace, "setting", decode_repair, encode_repair, RepairSettings())
-        if request.keep_deleted_s and (obstacle := await feature_blocker(self._store, self._keyspace, MAINTENANCE)):
-            raise operation_refused(f"the cluster has no setting for deleted data yet: {obstacle}")
         only_reads = request.dry_run or not any(map(request.HasField, _SETTINGS))
         after, _ = await updater.update(
             self._keyspace.repair(), "repair", lambda before: _configured(before, request), dry_run=only_reads
@@ -138,9 +133,6 @@ class RepairAdmin:
             raise invalid_argument(f"the delay must be from 0 seconds to 7 days (delay_s=`{request.delay_s}`)")
         if not 0 < changes.get("bytes_per_s", 1) <= BALANCING_BYTES_PER_S_MAX:
             raise invalid_argument("the throttle must be above zero and at most 1TB/s: use --off to stop balancing")
-        obstacle = await feature_blocker(store, keys, BALANCING)
-        if changes and obstacle:
-            raise operation_refused(f"automatic balancing is not available yet: {obstacle}")
         if request.adaptive:
             changes["bytes_per_s"] = None
         if request.enabled:
@@ -152,16 +144,16 @@ class RepairAdmin:
         if changes and not request.dry_run and settings == BalancingSettings():
             # The defaults are stored too, because they show that an operator has chosen to leave balancing off.
             await store.txn([absent(keys.balancing())], [Put(keys.balancing(), encode_settings(settings))])
-        status = await self._balancing_status(settings, obstacle, is_resumed=request.enabled)
+        status = await self._balancing_status(settings, is_resumed=request.enabled)
         return rebalance_pb2.ConfigureBalancingResponse(
             settings=rebalance_pb2.BalancingSettings.FromString(encode_settings(settings)),
             status=rebalance_pb2.BalancingStatus.FromString(encode_status(status)),
         )
 
-    async def _balancing_status(self, settings: BalancingSettings, obstacle: str, is_resumed: bool) -> BalancingStatus:
+    async def _balancing_status(self, settings: BalancingSettings, is_resumed: bool) -> BalancingStatus:
         """Returns the status that the balancer has stored, unless that is known to be out of date."""
-        if obstacle or not settings.enabled:
-            return BalancingStatus(BalancingState.OFF, obstacle or "turn it on with `magnetar rebalance auto --on`")
+        if not settings.enabled:
+            return BalancingStatus(BalancingState.OFF, "turn it on with `magnetar rebalance auto --on`")
         if await self._store.get(self._keyspace.election(ELECTION)) is None:
             return BalancingStatus(reason="no bookie has been elected to run it")
         found = await self._store.get(self._keyspace.balancing_status())

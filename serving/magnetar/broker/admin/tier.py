@@ -102,7 +102,6 @@ class TierAdmin:
     async def _set(self, request: pb.ConfigureTierRequest, record: pb.TierRecord, same: Compare) -> None:
         location = request.location
         check_location(location)
-        await self._tier.check_level()
         is_moved = bool(record.store_id) and location != self._access.location
         if is_moved and record.state == pb.TIER_STATE_ACTIVE:
             raise operation_refused(

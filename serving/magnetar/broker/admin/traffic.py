@@ -55,10 +55,7 @@ def traffic_of(
     for load in loads:
         if is_internal(load.topic):
             continue
-        sums = [response.total]
-        if load.topic:  # Brokers of an older version report no topic.
-            sums.append(topics.setdefault(load.topic, pb.TopicTraffic(topic=load.topic)))
-        for sum_ in sums:
+        for sum_ in response.total, topics.setdefault(load.topic, pb.TopicTraffic(topic=load.topic)):
             sum_.messages_per_s += load.messages_per_s
             sum_.bytes_per_s += load.bytes_per_s
             sum_.delivered_bytes_per_s += load.delivered_bytes_per_s

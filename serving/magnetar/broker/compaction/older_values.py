@@ -11,7 +11,6 @@ places, and a log asks this module before it removes what supersedes such a valu
 """
 
 import asyncio
-from collections.abc import Callable
 from functools import partial
 
 from magnetar.broker.compaction.key_listing import KeyListing
@@ -35,17 +34,11 @@ ANCESTOR_S = 2.0
 
 
 class OlderValues:
-    """`is_enabled` returns whether the cluster's feature level allows places 1 and 2 to be asked."""
-
-    def __init__(self, topics: TopicCatalog, owners: ShardOwners, is_enabled: Callable[[], bool]) -> None:
+    def __init__(self, topics: TopicCatalog, owners: ShardOwners) -> None:
         self._topics = topics
         self._owners = owners
-        self._is_enabled = is_enabled
         self.keys = KeyListing(owners)
-        self.partitions = OtherPartitions(topics, owners, self.keys, is_enabled)
-
-    def is_enabled(self) -> bool:
-        return self._is_enabled()
+        self.partitions = OtherPartitions(topics, owners, self.keys)
 
     async def _topic_of(self, record: ShardRecord) -> TopicRecord:
         stored = await self._topics.find(record.topic)
@@ -99,7 +92,7 @@ class OlderValues:
 
     async def former_peer(self, record: ShardRecord) -> bytes:
         """Returns the origin to which a deleted link has sent, or b"" if it is not known. Raises MetadataError."""
-        stored = await self._topics.find(record.topic) if self.is_enabled() else None
+        stored = await self._topics.find(record.topic)
         if stored is None or not (origins := stored.record.geo.peer_origins):
             return b""
         # A new link may have replaced the deleted one because the peer has a new topic.

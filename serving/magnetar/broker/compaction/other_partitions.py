@@ -15,7 +15,7 @@ In most topics, all keys follow one partitioner. Retention checks that first, wh
 
 import asyncio
 import os
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass, field
 from functools import partial
@@ -130,13 +130,10 @@ class _Budget:
 
 
 class OtherPartitions:
-    def __init__(
-        self, topics: TopicCatalog, owners: ShardOwners, listing: KeyListing, is_enabled: Callable[[], bool]
-    ) -> None:
+    def __init__(self, topics: TopicCatalog, owners: ShardOwners, listing: KeyListing) -> None:
         self._topics = topics
         self._owners = owners
         self._listing = listing
-        self._is_enabled = is_enabled
         self._budget = _Budget()
         self._turns = {None: asyncio.Lock(), self._budget: asyncio.Lock()}
         """One comparison with a budget and one without run at a time, which bounds the memory."""
@@ -150,7 +147,7 @@ class OtherPartitions:
     def may_exist(self, record: ShardRecord) -> bool:
         """Returns whether the shard has to ask before it deletes messages."""
         topic = self._topics.known_layout(record.topic)
-        return self._is_enabled() and (topic is None or bool(topic.partitions))
+        return topic is None or bool(topic.partitions)
 
     async def needed_tombstones(self, record: ShardRecord, read: LogRead, end: int) -> BitMap64:
         """Returns the offsets below `end` of the tombstones that must stay. Raises LogError or MetadataError."""

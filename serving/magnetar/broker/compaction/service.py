@@ -25,7 +25,6 @@ class CompactionService:
         owners: ShardOwners,
         served: Callable[[], Iterable[ServedShard]],
         registry: CollectorRegistry,
-        finds_older_values: Callable[[], bool],
     ) -> None:
         self._topics = topics
         self._served = served
@@ -34,7 +33,7 @@ class CompactionService:
         metrics.dirty_bytes.set_function(lambda: sum(one.dirty_bytes for one in self._compactors()))
         metrics.overdue.set_function(lambda: max((one.overdue_s for one in self._compactors()), default=0))
         sender = DropSender(topics, owners, self.receiver)
-        older = OlderValues(topics, owners, finds_older_values)
+        older = OlderValues(topics, owners)
         self.handlers = self.receiver, older, older.keys, older.partitions
         self.parts = CompactionParts(self._read_rules, sender.drop_in_ancestors, older, metrics)
 

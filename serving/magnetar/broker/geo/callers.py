@@ -64,8 +64,7 @@ class PeerCallers:
 
     async def stamped(self, sender: geo_pb2.GeoSender, response: ResponseT) -> ResponseT:
         """Adds a new stamp to a response that tells the peer what this cluster has stored."""
-        if (stamp := await self._connections.stamps.issue(sender.instance)) is not None:
-            response.stamp.CopyFrom(stamp)
+        response.stamp.CopyFrom(await self._connections.stamps.issue(sender.instance))
         return response
 
     async def identify(self, sender: geo_pb2.GeoSender) -> GeoPeer:

@@ -26,11 +26,9 @@ from magnetar.catalog.geo_records import namespace_of
 from magnetar.catalog.partition_records import PartitionRecords
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
-from magnetar.metadata.cluster.feature_level import EnabledFeatures
 from magnetar.metadata.cluster.ids import FIRST_ID, IdBlocks
 from magnetar.metadata.model.geo_records import GeoNamespace
 from magnetar.metadata.model.keyspace import COUNTER_SHARD, Keyspace
-from magnetar.metadata.model.levels import IDENTITY, STAMPS
 from magnetar.metadata.store import MetadataStore
 from magnetar.node.settings import BrokerSettings
 from magnetar.runtime.supervisor import Supervisor
@@ -44,7 +42,6 @@ from magnetar.shard.subscriptions.shard_subscriptions import SubscribedShard
 class GeoBroker(OwningBroker, Protocol):
     access: AccessView
     ids: IdBlocks
-    features: EnabledFeatures
     partitions: PartitionRecords
     deletions: TopicDeletions
     reshard: Reshard
@@ -82,7 +79,7 @@ class GeoReplication:
     def __init__(self, parts: GeoParts, open_transport: OpenTransport | None, groups: GroupHooks) -> None:
         self._parts = parts
         self._term_runs: dict[str, SharedRuns] = {}
-        stamps = Stamps(parts.store, parts.keyspace, lambda: STAMPS in parts.broker.features, self._verify_marker)
+        stamps = Stamps(parts.store, parts.keyspace, self._verify_marker)
         self.connections = PeerConnections(parts.topics.geo, open_transport, stamps, is_drill=parts.settings.drill)
         self.callers = PeerCallers(parts.topics.geo, self.connections)
         links = LinkParts(
@@ -95,7 +92,7 @@ class GeoReplication:
             parts.rng,
         )
         self.senders = Senders(parts.broker, links, ClusterRecords(parts.store, parts.keyspace), parts.registry)
-        self._receiver = Receiver(parts.topics, parts.owners, self.callers, self.keeps_identity)
+        self._receiver = Receiver(parts.topics, parts.owners, self.callers)
         self.subscriptions = ReplicatedSubscriptions(
             parts.broker,
             parts.topics,
@@ -149,7 +146,6 @@ class GeoReplication:
             senders=self.senders,
             subscriptions=self.subscriptions,
             fit=parts.broker.ownership.fit,
-            keeps_identity=self.keeps_identity,
             finish_deletion=parts.broker.deletions.finish,
             reshard=parts.broker.reshard,
             now_us=parts.now_us,
@@ -159,10 +155,6 @@ class GeoReplication:
     async def _lowest_shard_id(self) -> int:
         records = self._parts.topics.geo
         return first_shard_id(await records.instance()) if records.peers or records.namespaces else FIRST_ID
-
-    def keeps_identity(self) -> bool:
-        """Returns whether the feature level allows copies to name their originals."""
-        return IDENTITY in self._parts.broker.features
 
     def start(self) -> None:
         """Starts the background work, which stays idle until a namespace is replicated."""

@@ -4,7 +4,7 @@ Any broker may do this at any time, because each change is a compare-and-set. Al
 MetadataError.
 """
 
-from collections.abc import Awaitable, Callable, Container, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Container, Mapping, Sequence
 from dataclasses import replace
 from typing import TypeVar, cast
 
@@ -19,9 +19,8 @@ from magnetar.catalog.replicated_subscriptions import RecordChanges
 from magnetar.catalog.shadow_records import TopicState, new_replication_id
 from magnetar.catalog.subscription_records import requested_filter
 from magnetar.catalog.topics import TopicCatalog
-from magnetar.metadata.model.controls import NO_CONTROLS, controls_from_message, controls_to_message
+from magnetar.metadata.model.controls import controls_from_message, controls_to_message
 from magnetar.metadata.model.geo_records import GeoNamespace
-from magnetar.metadata.model.levels import FILTER_CHANGES, FILTERS, LEASES, SUBSCRIPTION_CONTROLS
 from magnetar.metadata.model.records import FORMER_FILTERS_MAX, Exchange, SubscriptionType, TopicRecord
 from magnetar.node.rpc import RpcError, invalid_argument, unavailable
 from magnetar.shard.geo.outbound import Outbound
@@ -44,7 +43,6 @@ class SubscriptionExchange:
     Args:
         outbound: Returns what is known about the availability of a namespace's peer.
         before_send: Is awaited with the namespace before each call to the peer.
-        features: The features that this cluster's level allows.
     """
 
     def __init__(
@@ -54,7 +52,6 @@ class SubscriptionExchange:
         connections: PeerConnections,
         outbound: Callable[[str], Outbound],
         before_send: Callable[[str], Awaitable[None]],
-        features: Container[str],
     ) -> None:
         self._topics = topics
         self._records = topics.subscriptions.shadows
@@ -62,7 +59,6 @@ class SubscriptionExchange:
         self._connections = connections
         self.outbound = outbound
         self._before_send = before_send
-        self._features = features
 
     async def call_peer(
         self,
@@ -97,14 +93,6 @@ class SubscriptionExchange:
                 f"the topic was created again in one of the clusters: try again (topic=`{topic.topic}`)",
                 retry_after_ms=RETRY_AFTER_MS,
             )
-
-    def _understood(self, sent: pb.SyncSubscriptionsRequest | pb.SyncSubscriptionsResponse) -> list[Definition]:
-        """Returns as much of the peer's subscriptions as this cluster can store."""
-        messages = [*sent.subscriptions, *(sent.filtered if FILTERS in self._features else ())]
-        found = _from_messages(messages, with_key_order=LEASES in self._features)
-        if SUBSCRIPTION_CONTROLS in self._features:
-            return found
-        return [one._replace(controls=NO_CONTROLS) for one in found]
 
     # --- the primary ---
 
@@ -143,7 +131,7 @@ class SubscriptionExchange:
                 f"the peer has not applied the topic's subscriptions yet: try again (topic=`{request.topic}`)",
                 retry_after_ms=RETRY_AFTER_MS,
             )
-        theirs = {one.name: one for one in self._understood(response)}
+        theirs = {one.name: one for one in _from_messages(response)}
         if not conflicts.isdisjoint(theirs):
             # This opens the shards that became idle with acknowledgements that they could not report.
             await self._shards.each(state.topic.record, ActOnShardRequest(examine=True))
@@ -164,11 +152,7 @@ class SubscriptionExchange:
 
     async def receive(self, topic: str, request: pb.SyncSubscriptionsRequest) -> pb.SyncSubscriptionsResponse:
         """Applies the primary's subscriptions. When the response is complete, every shard has the new cursors."""
-        sent = Definitions(
-            self._understood(request),
-            set(request.removed),
-            changes_filters=FILTER_CHANGES in self._features,
-        )
+        sent = Definitions(_from_messages(request), set(request.removed))
         exchange, is_examined = Exchange(request.sender.term, request.listed_before), False
         for _ in range(STEPS_MAX):
             state = await self._records.state(topic)
@@ -243,17 +227,17 @@ def _to_message(one: Definition) -> pb.ReplicatedSubscription:
     return message
 
 
-def _from_messages(messages: Iterable[pb.ReplicatedSubscription], *, with_key_order: bool) -> list[Definition]:
+def _from_messages(sent: pb.SyncSubscriptionsRequest | pb.SyncSubscriptionsResponse) -> list[Definition]:
     found = {}
-    for message in messages:
+    for message in [*sent.subscriptions, *sent.filtered]:
         if not message.name.startswith(GROUP_PREFIX) or "/" in message.name:
             checked_name("subscription", message.name)
         if not message.replication_id or message.type not in {kind.value for kind in SubscriptionType}:
             raise invalid_argument("the subscription is malformed: check that both clusters run a supported version")
         kind = SubscriptionType(message.type)
-        key_ordered = message.key_ordered if with_key_order and message.HasField("key_ordered") else None
-        where = requested_filter(message.where, [FILTERS])
-        former = tuple(requested_filter(one.where, [FILTERS]) for one in message.former_filters[-FORMER_FILTERS_MAX:])
+        key_ordered = message.key_ordered if message.HasField("key_ordered") else None
+        where = requested_filter(message.where)
+        former = tuple(requested_filter(one.where) for one in message.former_filters[-FORMER_FILTERS_MAX:])
         settings = key_ordered, where, former, controls_from_message(message.controls)
         found[message.name] = Definition(
             message.name, message.replication_id, kind, message.is_new, message.is_protected, *settings

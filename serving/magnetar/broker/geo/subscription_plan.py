@@ -94,8 +94,6 @@ class Definitions(NamedTuple):
 
     subscriptions: Sequence[Definition]
     removed: Collection[str]
-    changes_filters: bool = False
-    """Whether the standby's feature level allows it to replace the filters of its copies."""
 
 
 def definitions(listing: Listing) -> Definitions:
@@ -321,8 +319,7 @@ def standby_changes(listing: Listing, topic: TopicRecord, sent: Definitions) -> 
             record = _with_controls_of(own.record, theirs[name])
             after = replace(after, exchanged_controls=record.controls.changes, lacks_controls=False)
             record = replace(record, geo=after)
-            if sent.changes_filters:
-                record = _with_filters_of(record, theirs[name])
+            record = _with_filters_of(record, theirs[name])
             if (order := theirs[name].key_ordered) is not None:
                 record = replace(record.with_key_order(order), geo=replace(after, exchanged_key_order=order))
             if record != own.record:

@@ -47,7 +47,7 @@ async def check_arrived(topics: TopicCatalog, geo: GeoReplication, schedule: str
 
 
 async def _describe_at_peer(geo: GeoReplication, role: GeoNamespace, topic: str) -> TopicCopy | None:
-    """Returns None if the peer does not respond, or runs an older version."""
+    """Returns None if the peer does not respond."""
     try:
         async with asyncio.timeout(PEER_S):
             await geo.control.check_original(role.namespace)

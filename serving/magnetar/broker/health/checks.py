@@ -25,7 +25,7 @@ from magnetar.catalog.placement import ReplicationsInUse
 from magnetar.ledger.placement.ensemble import lacks_racks
 from magnetar.ledger.quorum import is_recoverable
 from magnetar.metadata.model.controls import DeliveryControls
-from magnetar.metadata.model.levels import FEATURE_LEVELS, METADATA_COPY, NEWEST_LEVEL, Versions
+from magnetar.metadata.model.levels import NEWEST_LEVEL, Versions
 from magnetar.metadata.model.records import (
     VACANT,
     BookieRegistration,
@@ -58,7 +58,6 @@ FULL_SOON_S = 24 * 3600
 
 UPGRADED = Versions(NEWEST_LEVEL, {})
 
-WITHOUT_COPIES = "; until then, bookies keep no copy of the metadata, and only a backup can replace a lost store"
 REPAIR_IS_OFF = "repair is switched off, so no ledger is re-replicated: run `magnetar cluster repair --on`"
 
 _COMMAND = re.compile("`(magnetar [^`]+)`")
@@ -315,11 +314,10 @@ class Findings:
         notices += _limited([_stuck_drain(bookie) for bookie in sorted(self.stuck_drains)], "bookie")
         notices += _about("cluster", self.failing_members) + _limited(self.slow_bookies, "bookie")
         if self.versions.possible_level > self.versions.level:
-            lacks_copies = self.versions.level < FEATURE_LEVELS[METADATA_COPY]
             notices.append(
                 Finding(
                     "all brokers support a higher feature level: once you are sure that you will not "
-                    "downgrade, run `magnetar cluster level --raise`" + (WITHOUT_COPIES if lacks_copies else "")
+                    "downgrade, run `magnetar cluster level --raise`"
                 )
             )
         if self.restored is not None:

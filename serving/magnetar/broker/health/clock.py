@@ -67,21 +67,20 @@ class ClockCheck:
         is_wrong = jump_us < -self._tolerance_us or (self._is_outvoted and jump_us > self._tolerance_us)
         return wall_us - jump_us if is_wrong else wall_us
 
-    def compare(self, readings: Mapping[str, Reading], silent: int, too_old: int, wall_us: int, steady_us: int) -> None:
+    def compare(self, readings: Mapping[str, Reading], silent: int, wall_us: int, steady_us: int) -> None:
         """Compares the wall clock with the clocks of the bookies.
 
         Args:
             readings: The clocks of the bookies that reported their time.
             silent: The number of bookies that did not respond.
-            too_old: The number of bookies that responded without a time.
         """
         own_us = wall_us - steady_us
         self.differing = sorted(name for name, reading in readings.items() if not self._agrees(reading, own_us))
         agreeing = len(readings) - len(self.differing)
         others = [readings[name].earliest_us for name in self.differing]
-        if (agreeing and agreeing + 1 > len(others) + silent) or (too_old and not readings):
+        if agreeing and agreeing + 1 > len(others) + silent:
             self._trust(own_us)
-            self.offset_us = own_us - median_high([one.earliest_us for one in readings.values()] or [own_us])
+            self.offset_us = own_us - median_high([one.earliest_us for one in readings.values()])
         elif others:
             theirs_us = median_high(others)
             voters = sum(self._agrees(reading, theirs_us) for reading in readings.values())

@@ -42,7 +42,6 @@ class ClockTask:
 
     Args:
         wall_us: Reads the wall clock.
-        may_store: Returns whether the feature level allows storing a checkpoint.
     """
 
     def __init__(
@@ -54,14 +53,12 @@ class ClockTask:
         bookies: Bookies,
         registry: CollectorRegistry,
         wall_us: Callable[[], int],
-        may_store: Callable[[], bool],
     ) -> None:
         self._broker_id = settings.id
         self._store = store
         self._key = keyspace.clock()
         self._bookies = bookies
         self._wall_us = wall_us
-        self._may_store = may_store
         self._steady_s = asyncio.get_running_loop().time
         self._is_on = settings.clock_tolerance_s > 0
         self._check = ClockCheck(round(settings.clock_tolerance_s * 1e6))
@@ -148,22 +145,21 @@ class ClockTask:
         names = [bookie.bookie_id for bookie in self._bookies.registered()]
         readings: dict[str, Reading] = {}
 
-        async def read(name: str) -> int | None:
+        async def read(name: str) -> None:
             sent_us = self._steady_us()
             time_us = await read_clock(self._bookies, name, RESPONSE_S)
             if time_us:
                 readings[name] = Reading(time_us - self._steady_us(), time_us - sent_us)
-            return time_us
 
-        times = await asyncio.gather(*map(read, names))
-        self._check.compare(readings, times.count(None), times.count(0), self._wall_us(), self._steady_us())
+        await asyncio.gather(*map(read, names))
+        self._check.compare(readings, len(names) - len(readings), self._wall_us(), self._steady_us())
 
     async def _store_checkpoint(self) -> None:
         """Stores the trusted time of a single host.
 
         If the clock check is turned off, the time is stored only if an earlier one was stored.
         """
-        is_wanted = self._has_checkpoint or (self._is_on and self._is_single_host() and self._may_store())
+        is_wanted = self._has_checkpoint or (self._is_on and self._is_single_host())
         if is_wanted and self._steady_s() >= self._checkpoint_at and self.is_trusted():
             with suppress(MetadataError):  # The next check tries again.
                 await self._store.txn([], [Put(self._key, encode_counter(self._wall_us()))])

@@ -38,14 +38,12 @@ class CopyFindings:
 
     Attributes:
         defaults: The default replicas that the brokers have registered.
-        obstacle: Why the feature level does not allow adding copies, and the remedy. Empty if it does.
         is_balancing: Whether automatic balancing is on.
         shards: The shards that have a ledger below its policy.
     """
 
     promises: Promises = field(default_factory=Promises)
     defaults: Collection[Replicas] = ()
-    obstacle: str = ""
     is_balancing: bool = True
     shortfall: Shortfall = field(default_factory=Shortfall)
     shards: set[int] = field(default_factory=set)
@@ -85,8 +83,6 @@ class CopyFindings:
             remedy = "give all brokers the same default replicas"
         elif bookies < max(self.promises.by_shard[shard].write_quorum for shard in self.shards):
             remedy = "start more bookies"
-        elif self.obstacle:
-            remedy = f"copies cannot be added yet, because {self.obstacle}"
         elif self.is_balancing:
             remedy = "automatic balancing adds the copies; `magnetar rebalance auto` shows its state"
         else:

@@ -18,7 +18,6 @@ from magnetar.metadata import listing
 from magnetar.metadata.model.codec import decode_subscription
 from magnetar.metadata.model.controls import NO_CONTROLS, DeliveryControls
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.model.levels import SUBSCRIPTION_CONTROLS
 from magnetar.metadata.model.records import SubscriptionRecord
 from magnetar.metadata.store import MetadataStore
 from magnetar.shard.metrics import ControlMetrics
@@ -37,7 +36,6 @@ class ControlledSubscriptions:
     """Keeps the records of the subscriptions that are paused or limited.
 
     Args:
-        features: The features that the cluster's level allows.
         has_session: Returns whether the broker has a session in the metadata store.
     """
 
@@ -48,7 +46,6 @@ class ControlledSubscriptions:
         topics: TopicCatalog,
         metrics: ControlMetrics,
         *,
-        features: Container[str],
         has_session: Callable[[], bool],
         now_us: Callable[[], int],
     ) -> None:
@@ -56,7 +53,6 @@ class ControlledSubscriptions:
         self._keyspace = keyspace
         self._topics = topics
         self._metrics = metrics
-        self._features = features
         self._has_session = has_session
         self._now_us = now_us
         self._records: dict[SubscriptionKey, SubscriptionRecord] = {}
@@ -83,8 +79,6 @@ class ControlledSubscriptions:
         if not self._has_session():
             # This broker would not notice a resume, and its series could keep an autoscaler from starting workers.
             self._metrics.show({})
-            return
-        if SUBSCRIPTION_CONTROLS not in self._features:
             return
         async with self._refreshing:
             self._reported = reported = set[SubscriptionKey]()

@@ -66,8 +66,7 @@ class OpenLedgers:
         request = pb.ReportOpenLedgersRequest(by_shard=True, bookie_id=bookie)
         reports = await self._reports.collect("ReportOpenLedgers", request, lambda: self._report(bookie, by_shard=True))
         for broker, report in sorted(reports.items()):
-            # A broker of an older version reports only the totals of each bookie.
-            if isinstance(report, RpcError) or (report.bytes and not report.shard_bytes):
+            if isinstance(report, RpcError):
                 silent.append(broker)
             else:
                 held.update(report.shard_bytes)

@@ -8,7 +8,7 @@ If no owner responds, a description is marked as incomplete, and a change is rej
 
 import asyncio
 import random
-from collections.abc import Awaitable, Callable, Container
+from collections.abc import Awaitable, Callable
 from typing import Protocol, TypeVar
 
 from google.protobuf.message import Message
@@ -89,8 +89,6 @@ class OwningBroker(Protocol):
     transactions: Transactions
     view: ClusterView
 
-    @property
-    def features(self) -> Container[str]: ...
     async def shard(self, topic: str, shard_id: int) -> ServedShard: ...
 
 

@@ -16,11 +16,9 @@ from magnetar.catalog.errors import RETRY_AFTER_MS, operation_refused
 from magnetar.catalog.shard_history import PLAIN_IDS_END, shard_ids
 from magnetar.catalog.topic_cache import StoredTopic
 from magnetar.catalog.topics import TopicCatalog
-from magnetar.metadata.cluster.feature_level import feature_blocker
 from magnetar.metadata.cluster.ids import IdBlocks
 from magnetar.metadata.model.codec import encode_topic
 from magnetar.metadata.model.keyspace import COUNTER_SHARD, Keyspace
-from magnetar.metadata.model.levels import RESTORED_TOPICS
 from magnetar.metadata.model.records import TopicRecord
 from magnetar.metadata.store import Compare, MetadataStore, MetadataUnavailable, Operation, Put, unchanged
 from magnetar.node.rpc import RpcError, unavailable
@@ -42,9 +40,6 @@ class RestoreParts:
     now_us: Callable[[], int]
     rng: random.Random
     metrics: RestoreMetrics
-
-    async def has_feature(self, feature: str) -> bool:
-        return not await feature_blocker(self.metadata, self.keyspace, feature)
 
 
 class HiddenTopic:
@@ -72,8 +67,6 @@ class HiddenTopic:
         return [await self._parts.ids.next_id(COUNTER_SHARD, at_least=lowest) for _ in old.shards]
 
     async def with_sources(self, new: TopicRecord, old: TopicRecord) -> TopicRecord:
-        if not await self._parts.has_feature(RESTORED_TOPICS):
-            return new
         sources = [one for one in dict.fromkeys([*old.restored_from, old.topic]) if one != new.topic]
         return replace(new, restored_from=tuple(sources[-SOURCES_MAX:]))
 

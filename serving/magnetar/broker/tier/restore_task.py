@@ -32,7 +32,6 @@ from magnetar.catalog.geo_topics import topic_origin
 from magnetar.catalog.policy import policy_of
 from magnetar.catalog.topic_cache import StoredTopic
 from magnetar.metadata.model.codec import decode_policy, decode_topic, encode_policy, encode_shard, encode_topic
-from magnetar.metadata.model.levels import IDENTITY
 from magnetar.metadata.model.records import ShardRecord, TopicLink, TopicRecord
 from magnetar.metadata.store import Put
 from magnetar.schema_registry.store import SchemaStore
@@ -142,8 +141,7 @@ class TopicRestore:
             policy = archived_policy(old.policy, decode_policy(source.description.policy.SerializeToString()))
             name = source.folder.description(source.number)
             topic = restoring_topic(old, policy, self._request.topic, ids, self._parts.now_us(), name)
-            if await self._parts.has_feature(IDENTITY):
-                topic = replace(topic, geo=TopicLink(archived_us=old.geo.archived_us or old.created_us))
+            topic = replace(topic, geo=TopicLink(archived_us=old.geo.archived_us or old.created_us))
         else:
             topic = begun.record
         topic = await self._hidden.with_sources(topic, old)

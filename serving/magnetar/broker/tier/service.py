@@ -28,9 +28,7 @@ from magnetar.catalog.topics import TopicCatalog
 from magnetar.managed_log.owned_shard import TierParts
 from magnetar.managed_log.tier_access import TierAccess, TierSettings
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
-from magnetar.metadata.cluster.feature_level import feature_blocker
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.model.levels import TIERING
 from magnetar.metadata.store import Compare, MetadataError, MetadataStore
 from magnetar.node.rpc import RpcError
 from magnetar.node.settings import BrokerSettings
@@ -104,20 +102,11 @@ class TierService:
 
     # --- setting up ---
 
-    async def check_level(self) -> None:
-        """Raises RpcError(REFUSED) if the feature level is too low for tiered storage.
-
-        Older brokers would drop the list of uploaded objects from a shard's record.
-        """
-        if blocker := await feature_blocker(self._metadata, self._keyspace, TIERING):
-            raise operation_refused(f"tiered storage cannot be used yet: {blocker}")
-
     async def ensure_store(self, *, dry_run: bool = False) -> None:
         """Sets up the default store if the cluster has no store. Raises RpcError(REFUSED) if there is no default."""
         record, same = await self.access.confirm()
         if record.store_id:
             return
-        await self.check_level()
         if not self.access.location.url:
             raise operation_refused("the cluster has no object store: choose one with `magnetar tier set URL`")
         if not dry_run:

@@ -30,9 +30,6 @@ from magnetar.wire.framing import message_field
 from magnetar.wire.names import REDRIVE, schedule_of
 from magnetar.wire.slots import SLOTS
 
-WATCHES_MAX = 10_000
-"""Maximum number of `WatchLayout` calls that one broker serves."""
-
 FOLLOWERS_MAX = 20_000
 """Maximum number of `FollowLayouts` streams that one broker serves."""
 LISTENERS_MAX = 1_000_000
@@ -74,7 +71,6 @@ class Resolver:
         address: Returns the address of a shard's owner, or "" if it has none.
         brokers: Returns the addresses of all brokers.
         is_schedule: Returns whether a schedule topic with this name exists.
-        invites_second_watch: Whether clients are told to keep a second watch, as long as there is room for it.
     """
 
     def __init__(
@@ -87,7 +83,6 @@ class Resolver:
         sizes: SizeLimits,
         is_schedule: Callable[[str], bool],
         names: KnownTopicNames,
-        invites_second_watch: bool,
         kafka_namespace: str,
     ) -> None:
         self._kafka_namespace = kafka_namespace
@@ -101,7 +96,6 @@ class Resolver:
         self._by_topic: defaultdict[str, dict[Listener, None]] = defaultdict(dict)
         self._listeners = 0
         self._followers: dict[FollowedLayouts, None] = {}
-        self._watches: dict[asyncio.Event, None] = {}
         self._watched: dict[str, TopicRecord] = {}
         """The newest record of each watched topic, shared by all watches of the topic.
 
@@ -109,7 +103,6 @@ class Resolver:
         """
         self._topic_of: dict[int, str] = {}
         """The topic of each shard that is listed in `_watched`."""
-        self._invites_second_watch = invites_second_watch
         self._shared: dict[tuple[str, AddressFor], tuple[int, float, bytes]] = {}
         """Maps a topic and the caller's port to the layout epoch, the expiry time and the encoded layout."""
 
@@ -158,8 +151,8 @@ class Resolver:
     async def _look_up(self, request: broker_pb2.ResolveRequest, context: Context) -> TopicRecord:
         """Returns the record of the requested topic.
 
-        The topic is created only if the caller may publish to it, because older clients request the creation of every
-        topic that they read, and a read permission must not create topics.
+        The topic is created only if the caller may publish to it, because a client may request the creation of every
+        topic that it reads, and a read permission must not create topics.
         """
         topic = topic_name(request.topic)
         if not request.accepts_stale or self._ownership.session is not None:
@@ -255,37 +248,6 @@ class Resolver:
             was_shared = was_shared and not change.is_outdated
         return broker_pb2.ClaimTopicResponse(epoch=change.epoch, outdated=change.is_outdated)
 
-    @rpc("WatchLayout", needs=Rule.TOPIC, changes=Changes.NOTHING)
-    async def watch_layout(self, request: broker_pb2.WatchLayoutRequest, stream: ServerStream) -> None:
-        """Sends the layout, and again after each change, until the client leaves or the topic is deleted."""
-        topic = topic_name(request.topic)
-        if len(self._watches) >= WATCHES_MAX:
-            raise unavailable(
-                f"this broker has reached its limit of {WATCHES_MAX} layout watches: use another broker",
-                retry_after_ms=RETRY_AFTER_MS,
-            )
-        changed = asyncio.Event()
-
-        def listener(_topic: str) -> None:
-            changed.set()
-
-        self._watches[changed] = None
-        self.add_listener(topic, listener)
-        try:
-            sent = 0
-            while True:
-                changed.clear()
-                self._ownership.require_session()
-                record = await self._topics.get(topic)
-                self._watch_shards(record)
-                before, sent = sent, await self._send_new(record, stream, sent)
-                if sent != before:
-                    await asyncio.sleep(self.push_pause_s(record))
-                await changed.wait()
-        finally:
-            del self._watches[changed]
-            self.remove_listener(topic, listener)
-
     @rpc("FollowLayouts", needs=Rule.TOPIC, changes=Changes.NOTHING)
     async def follow_layouts(self, stream: ServerStream) -> None:
         """Sends the layouts of the client's topics until the client leaves or this broker loses its session."""
@@ -346,8 +308,6 @@ class Resolver:
 
     def brokers_changed(self) -> None:
         self._shared.clear()
-        for changed in self._watches:
-            changed.set()
         for follower in self._followers:
             follower.wake()
 
@@ -365,18 +325,6 @@ class Resolver:
         """Returns the addresses of some brokers that this caller can reach."""
         return sorted(filter(None, map(context.address_for, self._brokers())))[:BROKERS_SENT_MAX]
 
-    async def _send_new(self, record: TopicRecord, stream: ServerStream, sent: int) -> int:
-        """Sends the layout if it differs from the last response, and returns the hash of the new response.
-
-        `sent` is the hash of the last response. Keeping a full copy for each client would take too much memory.
-        """
-        response = self._encode_response(record, stream)
-        if self._invites_second_watch and len(self._watches) < WATCHES_MAX // 2:
-            response += broker_pb2.WatchLayoutResponse(second_watch=True).SerializeToString()
-        if hash(response) != sent:
-            await stream.write(response)
-        return hash(response)
-
     def _watch_shards(self, record: TopicRecord) -> None:
         """Tracks the topic's shards, so that a change of their owners notifies all watchers of the topic."""
         known = self._watched.get(record.topic)
@@ -392,7 +340,7 @@ class Resolver:
             del self._topic_of[shard.shard_id]
 
     def _encode_response(self, record: TopicRecord, context: Context) -> bytes:
-        """Returns an encoded ResolveResponse, which is also a valid WatchLayoutResponse: the fields are the same."""
+        """Returns an encoded ResolveResponse."""
         brokers = broker_pb2.ResolveResponse(brokers=self._some_brokers(context)).SerializeToString()
         layout = message_field(broker_pb2.ResolveResponse.LAYOUT_FIELD_NUMBER, [self._layout(record, context)])
         return b"".join([*layout, brokers])

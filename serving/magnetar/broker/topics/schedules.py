@@ -48,7 +48,6 @@ class Schedules(ShardFeature):
 
     Args:
         describe: Asks the owner of a shard, and returns None if it does not respond.
-        may_rewrite: Returns whether the feature level allows a sparse schedule to be rewritten.
         exchange_term: Compares the term of a replicated namespace with that of its peer.
 
     Attributes:
@@ -64,10 +63,8 @@ class Schedules(ShardFeature):
         topics: TopicCatalog,
         now_us: Callable[[], int],
         describe: Callable[[pb.DescribeShardRequest], Awaitable[pb.DescribeShardResponse | None]],
-        may_rewrite: Callable[[], bool],
         exchange_term: Callable[[str], Awaitable[None]],
     ) -> None:
-        self._may_rewrite = may_rewrite
         self._topics = topics
         self._geo = topics.geo
         self._exchange_term = exchange_term
@@ -93,7 +90,7 @@ class Schedules(ShardFeature):
                 partial(self._prepare, shard),
                 partial(self._ask_ancestors, shard) if shard.log.record.parents else None,
             )
-            shard.log.removable = FinishedMessages(lambda: shard.log.cursors, self._may_rewrite)
+            shard.log.removable = FinishedMessages(lambda: shard.log.cursors)
             shard.log.trimmer.is_pinned = partial(self._keeps_cancellations, shard)
             shard.work.attach(task)
             shard.on_cursor.append(lambda _name: task.follow_permit())
@@ -107,7 +104,7 @@ class Schedules(ShardFeature):
         then be retired, so only the primary's sole shard is trimmed.
         """
         stored = self._geo.namespaces.get(namespace_of(shard.topic))
-        if stored is None or stored.record.peer not in self._geo.peers or not self._may_rewrite():
+        if stored is None or stored.record.peer not in self._geo.peers:
             return False
         if shadow_of(SCHEDULE_SUBSCRIPTION) in shard.log.cursors:
             return False
@@ -133,7 +130,6 @@ class Schedules(ShardFeature):
         request = pb.DescribeShardRequest(topic=topic, shard_id=shard_id, subscriptions=[SCHEDULE_SUBSCRIPTION])
         if (response := await self._describe(request)) is None:
             return 0
-        # An older broker cannot tell, and waiting for it would stop the schedule until the upgrade is complete.
         cursors = response.subscriptions[0].shards
         return min((one.none_due_before_us for one in cursors if one.HasField("none_due_before_us")), default=EVER_US)
 

@@ -28,7 +28,7 @@ class Copies:
     def add(self, record: TopicRecord) -> None:
         if record.purpose is TopicPurpose.SCHEDULE:
             return  # It is erased with its topic.
-        # At a lower feature level, only the mark of the running restore and the usual name show the source.
+        # In a copy by an older version, only the mark of the running restore and the usual name show the source.
         marked, named = record.restoring.rpartition("@")[0], record.topic.removesuffix(RESTORED_SUFFIX)
         for source in {record.source, *record.restored_from, marked, named} - {"", record.topic}:
             self._by_source[source].add(Copy(record.topic, record.created_us, source == record.source))

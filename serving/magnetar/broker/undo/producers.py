@@ -59,7 +59,6 @@ async def restored_producers(plan: ShardPlan, reconnected: Container[bytes] = ()
         chunks.append(chunk)
         await asyncio.sleep(0)
     if table.keys is not None:
-        table.keys.stores_checksums = True  # Undo needs the same feature level.
         chunks += table.keys.encoded()
     return chunks
 

@@ -43,7 +43,6 @@ from magnetar.metadata import listing
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.model.codec import decode_producer, decode_subscription, encode_subscription
 from magnetar.metadata.model.keyspace import COUNTER_SUBSCRIPTION
-from magnetar.metadata.model.levels import MERGED_RESTORES, RESTORED_TOPICS
 from magnetar.metadata.model.records import (
     FormerShard,
     LayoutShard,
@@ -211,8 +210,6 @@ class TopicRestoreAt:
             add_notice(report, f"a pipeline cannot read the copy: its log says what it lacks of {old.topic}")
         if old.exclusivity.is_exclusive:
             add_notice(report, "the topic accepts every producer, until one claims exclusive access again")
-        if report.scheduled_messages and not await self._parts.has_feature(RESTORED_TOPICS):
-            add_notice(report, "former ids do not cancel the scheduled messages, because the feature level is too low")
         if report.scheduled_messages and not self._has_former_name and not olds[0].is_deleted:
             add_notice(
                 report,
@@ -349,9 +346,9 @@ class TopicRestoreAt:
         if olds[0].stays_compacted:
             keeping = replace(news[0].policy.keeping, cleanup=olds[0].record.policy.keeping.cleanup)
             news[0] = replace(news[0], policy=replace(news[0].policy, keeping=keeping))
-        if last.record.purpose is TopicPurpose.SCHEDULE and await self._parts.has_feature(RESTORED_TOPICS):
+        if last.record.purpose is TopicPurpose.SCHEDULE:
             news[-1] = _with_former_shards(news[-1], last)
-        if self._has_former_name and await self._parts.has_feature(MERGED_RESTORES):
+        if self._has_former_name:
             news[0] = _with_former_shards(news[0], olds[0])
         await self._check_not_erased(olds[0].record)
         await self._hidden.reveal(news)

@@ -25,9 +25,7 @@ from magnetar.ledger.transport.copy_rpc import CopyUnavailable
 from magnetar.managed_log.cursors.codec import DamagedCursorEntry
 from magnetar.managed_log.errors import UploadBlocked
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
-from magnetar.metadata.cluster.feature_level import feature_blocker
 from magnetar.metadata.model.codec import DamagedRecord, decode_bookie
-from magnetar.metadata.model.levels import MERGED_RESTORES, RESTORED_TOPICS, UNDO
 from magnetar.metadata.model.records import BookieRegistration, TopicRecord
 from magnetar.metadata.model.undo import (
     DISK_SHARE_MAX,
@@ -94,11 +92,6 @@ class UndoAdmin:
             raise invalid_argument("the time to restore must be in the recent past: check its time zone")
 
         async def work(report: ArchiveReport) -> None:
-            await self._check_level("topics cannot be restored to an earlier time")
-            if request.subscription or request.hide_from_patterns:
-                await self._check_level("--subscription and --hide-from-patterns cannot be used", RESTORED_TOPICS)
-            if request.merge:
-                await self._check_level("--merge cannot be used", MERGED_RESTORES)
             context.audit(request)
             with self._parts.common.metrics.measuring(report, dry_run=request.dry_run):
                 if names_schedule(request):
@@ -180,10 +173,8 @@ class UndoAdmin:
             placement = policy_of(record, await self._topics.policies.over(record.topic)).placement
             replicas = self._parts.ledgers.replication(placement).replicas.write_quorum
             size_bytes_max = kept_bytes_max(bookies, settings.disk_share, replicas)
-        has_parts = await self._parts.common.has_feature(RESTORED_TOPICS)
-        merges = can_merge(request.topic) and await self._parts.common.has_feature(MERGED_RESTORES)
         return pb.DescribeUndoResponse(
-            at_us=max(times), restores_parts=has_parts, kept_bytes_max=size_bytes_max, merges=merges
+            at_us=max(times), restores_parts=True, kept_bytes_max=size_bytes_max, merges=can_merge(request.topic)
         )
 
     async def _describe_producers(self, topic: str) -> pb.DescribeUndoResponse:
@@ -212,7 +203,6 @@ class UndoAdmin:
             raise invalid_argument(
                 f"the share must be above 0 and at most {DISK_SHARE_MAX} (share=`{request.disk_share}`)"
             )
-        await self._check_level("deleted data cannot be kept for undo")
 
         def change(stored: UndoSettings | None) -> UndoSettings:
             before = stored or OFF
@@ -227,7 +217,6 @@ class UndoAdmin:
     @rpc("EraseTopic", needs=Rule.ADMIN, changes=Changes.AUDITED)
     async def erase(self, request: pb.EraseTopicRequest, _context: Context) -> pb.EraseTopicResponse:
         topic = topic_name(request.topic)
-        await self._check_level("topics cannot be erased")
         if (stored := await self._topics.find(topic)) is not None and not stored.record.deleting:
             await self._topics.check_deletable(stored.record)
         if request.dry_run:
@@ -249,7 +238,3 @@ class UndoAdmin:
 
     async def _bookies(self) -> list[BookieRegistration]:
         return [decode_bookie(item.value) async for item in self._records.under(self._keyspace.bookies_prefix())]
-
-    async def _check_level(self, what: str, feature: str = UNDO) -> None:
-        if blocker := await feature_blocker(self._store, self._keyspace, feature):
-            raise operation_refused(f"{what} yet: {blocker}")

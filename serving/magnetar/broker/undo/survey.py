@@ -27,7 +27,6 @@ from magnetar.catalog.errors import operation_refused
 from magnetar.catalog.layout import SEALED_SHARDS_MAX
 from magnetar.managed_log.cursors.cursor import CursorTable
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
-from magnetar.metadata.model.levels import RESTORED_TOPICS
 from magnetar.metadata.model.records import AtOffsets, FormerShard, SubscriptionRecord, TopicPurpose, TopicRecord
 from magnetar.node.rpc import RpcError, invalid_argument
 from magnetar.tier.names import TopicFolder
@@ -178,8 +177,7 @@ class Survey:
 
     async def _schedule_alone(self, history: History, record: TopicRecord, target: str) -> OldTopic:
         """Surveys a deleted schedule whose topic still exists."""
-        is_possible = target == record.topic and await self._parts.has_feature(RESTORED_TOPICS)
-        if not is_possible or (await history.life(record.source, self._at_us)).end_us is not None:
+        if target != record.topic or (await history.life(record.source, self._at_us)).end_us is not None:
             raise _restored_with_topic(record)
         lives = schedule_lives(await history.topic(record.topic), self._at_us, None)
         return await self._schedules(history, lives, keeps_cancellations=True)

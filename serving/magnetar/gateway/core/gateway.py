@@ -39,7 +39,7 @@ class Gateway:
         for resource, amount in {
             "clients": lambda: len(self.callers.pool),
             "producers": lambda: len(self._publisher.pool),
-            "queues": lambda: len(self.queues.pool) + len(self.queues.held.pool),
+            "queues": lambda: len(self.queues.pool),
             "streams": lambda: len(self.streams) + len(self.pulls),
             "pulls": lambda: len(self.pulls),
             "deliveries": lambda: self.queues.deliveries,

@@ -1,10 +1,8 @@
 """Pulls the messages of queues, and acknowledges, nacks and extends them by receipt, for both protocols.
 
-The brokers store a lease for each delivery (`leased_queue.py`), so every request works at any gateway. Until the
-cluster's feature level allows leases, the gateway holds the messages itself (`held_queues.py`).
+The brokers store a lease for each delivery (`leased_queue.py`), so every request works at any gateway.
 """
 
-import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
 from itertools import product
@@ -13,16 +11,12 @@ from weakref import WeakValueDictionary
 
 from magnetar.client import (
     InvalidArgument,
-    MagnetarError,
     Message,
-    OperationRefused,
     Start,
     SubscriptionNotFound,
     TopicNotFound,
 )
-from magnetar.client._tooling.connections import LEASE_RETURNS, LEASES, require_feature
 from magnetar.gateway.core.callers import Callers
-from magnetar.gateway.core.held_queues import HeldQueues
 from magnetar.gateway.core.leased_queue import LeasedQueue, QueueOptions
 from magnetar.gateway.core.metrics import GatewayMetrics
 from magnetar.gateway.core.pool import Pool
@@ -31,7 +25,6 @@ from magnetar.gateway.core.receipts import Receipt, Subscription, parse_receipts
 from magnetar.gateway.core.worker_lock import Worker
 from magnetar.gateway.settings import DEAD_LETTERS_MAX, DELIVERIES_MAX, FETCH_S, Limits
 from magnetar.runtime.bounded import bounded_map
-from magnetar.runtime.tasks import TaskSet
 from magnetar.v1.broker_pb2 import (
     LEASE_ACTION_ACK,
     LEASE_ACTION_EXTEND,
@@ -43,8 +36,6 @@ from magnetar.wire.filters import Filter
 
 T = TypeVar("T")
 
-LEVEL_CHECK_S = 5.0
-"""How often a gateway asks whether the feature level allows leases, as long as it does not."""
 
 COPY_S = 60.0
 """How long a message stays hidden while it is copied to the dead letter topic."""
@@ -77,7 +68,6 @@ class Queues:
     """
 
     def __init__(self, callers: Callers, limits: Limits, metrics: GatewayMetrics) -> None:
-        self.held = HeldQueues(callers, limits, metrics)
         self.pool: Pool[Pulls] = Pool("queues", limits.queues, limits.idle_s, is_busy=lambda one: one.has_last_attempts)
         self._filters: dict[Subscription, list[Filter]] = {}
         """The filters that the pulls of open queues have named."""
@@ -86,41 +76,14 @@ class Queues:
         self._watchers: dict[tuple[str, str], list[Watcher]] = {}
         self._workers: WeakValueDictionary[tuple[str, str], Worker] = WeakValueDictionary()
         """The workers that have a pull in flight, by token and id."""
-        self._has_leases = False
-        self._has_returns = False
-        self._checked_s: float | None = None
-        self._checks = TaskSet()
 
     @property
     def deliveries(self) -> int:
         """The number of messages that this gateway has delivered, and that are in flight as far as it knows."""
-        return len(self.held.held) + sum(len(one) for watchers in self._watchers.values() for one in watchers)
+        return sum(len(one) for watchers in self._watchers.values() for one in watchers)
 
     async def close(self, timeout_s: float) -> None:
-        for check in self._checks:
-            check.cancel()
-        await asyncio.gather(self.pool.close(timeout_s), self.held.pool.close(timeout_s))
-
-    async def has_leases(self, token: str) -> bool:
-        """Returns whether the cluster stores leases. Only the first call waits for the cluster."""
-
-        async def check() -> None:
-            async with self._callers.client(token) as client:
-                features = (await client.admin.cluster.level()).features
-            self._has_leases |= LEASES in features
-
-        async def check_again() -> None:
-            with suppress(MagnetarError):  # The request that caused this check reports the same problem.
-                await check()
-
-        now_s = asyncio.get_running_loop().time()
-        if self._checked_s is None:
-            await check()
-            self._checked_s = now_s
-        elif not self._has_leases and not self._checks and now_s >= self._checked_s + LEVEL_CHECK_S:
-            self._checked_s = now_s
-            self._checks.spawn(check_again())
-        return self._has_leases
+        await self.pool.close(timeout_s)
 
     @contextmanager
     def watching(self, subscription: Subscription, watcher: Watcher) -> Iterator[None]:
@@ -151,35 +114,22 @@ class Queues:
                 pulls.delivered(leased, visibility_s)
             return [(receipt.text(subscription), message) for receipt, message in leased.items()]
 
-        if await self.has_leases(subscription.token):
-            return await self._pooled(subscription, options, start, pull)
-        if options.key_ordered or options.where:
-            raise OperationRefused(
-                f"pulls cannot {'have a filter' if options.where else 'keep key order'} at the cluster's current "
-                "feature level: raise the level with `magnetar cluster level --raise`, after which the cluster cannot "
-                "be downgraded"
-            )
-        held = await self.held.pull(subscription, start, options.deliveries_max, count, wait_s, visibility_s)
-        return [(one.receipt, one.message) for one in held]
+        return await self._pooled(subscription, options, start, pull)
 
     async def ack(self, subscription: Subscription, texts: Sequence[str], via: Call | None = None) -> list[str]:
         receipts, short = parse_receipts(texts, subscription)
-        if short:
-            short = await self.held.ack(subscription, short, only_held=await self.has_leases(subscription.token))
         return short + await self._settle(subscription, LEASE_ACTION_ACK, receipts, 0.0, via)
 
     async def nack(
         self, subscription: Subscription, texts: Sequence[str], delay_s: float | None, via: Call | None = None
     ) -> list[str]:
         receipts, short = parse_receipts(texts, subscription)
-        short = await self.held.nack(subscription, short, delay_s)
         return short + await self._settle(subscription, LEASE_ACTION_NACK, receipts, delay_s, via)
 
     async def extend(
         self, subscription: Subscription, texts: Sequence[str], visibility_s: float, via: Call | None = None
     ) -> list[str]:
         receipts, short = parse_receipts(texts, subscription)
-        short = await self.held.extend(subscription, short, visibility_s)
         return short + await self._settle(subscription, LEASE_ACTION_EXTEND, receipts, visibility_s, via)
 
     async def release(
@@ -187,10 +137,6 @@ class Queues:
     ) -> list[str]:
         """Like `nack`, but the deliveries are not failed attempts."""
         receipts, short = parse_receipts(texts, subscription)
-        if not self._has_returns:
-            async with self._callers.client(subscription.token) as client:
-                await require_feature(client, LEASE_RETURNS, "messages cannot be released")
-            self._has_returns = True
         return short + await self._settle(subscription, LEASE_ACTION_RETURN, receipts, delay_s, via)
 
     async def dead_letter(
@@ -205,11 +151,6 @@ class Queues:
         if len(texts) > DEAD_LETTERS_MAX:
             raise InvalidArgument(f"a request may make at most {DEAD_LETTERS_MAX} dead letters: split it")
         receipts, short = parse_receipts(texts, subscription)
-        if not await self.has_leases(subscription.token):
-            raise OperationRefused(
-                "dead letters cannot be requested at the cluster's current feature level: raise the level with "
-                "`magnetar cluster level --raise`, after which the cluster cannot be downgraded"
-            )
         expired = set(await self._settle(subscription, LEASE_ACTION_EXTEND, receipts, COPY_S, via))
         held = [receipt for receipt, text in receipts.items() if text not in expired]
 

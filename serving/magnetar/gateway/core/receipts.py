@@ -1,10 +1,10 @@
 """Receipts, which identify one delivery of a message.
 
 A receipt has the form SHARD.OFFSET.DELIVERY.CHECKSUM, and contains everything that any gateway needs to act on it.
-DELIVERY has the other fields of a `Receipt` as 32 hexadecimal digits. A shorter DELIVERY is a random number that means
-something only to the gateway that holds the message (see `held_queues.py`). The checksum covers the topic and the
-subscription, so that a receipt that is mistyped or sent to the wrong subscription does not acknowledge some other
-message. It is not a signature: the brokers authorize each acknowledgement.
+DELIVERY has the other fields of a `Receipt` as 32 hexadecimal digits. A receipt with a shorter DELIVERY comes from
+an older gateway, and has expired. The checksum covers the topic and the subscription, so that a receipt that is
+mistyped or sent to the wrong subscription does not acknowledge some other message. It is not a signature: the brokers
+authorize each acknowledgement.
 
 Pure: this module does no I/O.
 """
@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 from zlib import crc32
 
-from magnetar.client import InvalidArgument, MessageId
+from magnetar.client import InvalidArgument
 from magnetar.gateway.core.errors import shown
 from magnetar.gateway.settings import RECEIPTS_MAX
 
@@ -70,16 +70,6 @@ def parse_receipts(texts: Sequence[str], subscription: Subscription) -> tuple[di
         else:
             short.append(text)
     return receipts, short
-
-
-def receipt_for(topic: str, subscription: str, id: MessageId, nonce: str) -> str:
-    """Returns a receipt with a short DELIVERY."""
-    return _with_checksum(topic, subscription, f"{id.shard}.{id.offset}.{nonce}")
-
-
-def id_in(receipt: str, topic: str, subscription: str) -> MessageId:
-    """Returns the id of the receipt's message. Raises InvalidArgument unless the receipt is from this subscription."""
-    return MessageId(*_parts(receipt, topic, subscription)[:2])
 
 
 def _with_checksum(topic: str, subscription: str, delivery: str) -> str:

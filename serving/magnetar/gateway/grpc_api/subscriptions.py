@@ -13,7 +13,6 @@ from magnetar.client._tooling.values import checked_filter, checked_name, full_t
 from magnetar.client.message_id import received_id
 from magnetar.gateway.core.errors import Stalled
 from magnetar.gateway.core.gateway import Gateway
-from magnetar.gateway.core.held_queues import OpenQueue
 from magnetar.gateway.core.leased_queue import LeasedQueue, QueueOptions
 from magnetar.gateway.core.positions import start_of
 from magnetar.gateway.core.receipts import Receipt, Subscription, parse_receipts
@@ -109,23 +108,12 @@ class SubscribeCall:
         visibility_s = _visibility(options.visibility_timeout_seconds or VISIBILITY_S)
         self._responses.stalled_s = max(self._responses.stalled_s, visibility_s)  # A busy worker reads nothing.
         gateway, key_ordered, where = self._gateway, KEY_ORDER.get(options.type), _filter(options)
-        if await gateway.queues.has_leases(self._token):
-            async with (
-                gateway.callers.client(self._token) as client,
-                LeasedQueue.open(
-                    client, subscription, QueueOptions(deliveries_max, key_ordered, where), start
-                ) as queue,
-            ):
-                in_flight = InFlightTask(queue, in_flight_max, visibility_s, gateway.metrics.expired.inc)
-                await self._run_leased(subscription, in_flight)
-            return
-        async with gateway.queues.held.open(
-            subscription, start, deliveries_max, key_ordered=key_ordered, where=where
-        ) as held:
-            await self._exchange(
-                lambda: self._deliver_held(held, in_flight_max, visibility_s),
-                lambda request: self._handle_for_queue(subscription, request, None),
-            )
+        async with (
+            gateway.callers.client(self._token) as client,
+            LeasedQueue.open(client, subscription, QueueOptions(deliveries_max, key_ordered, where), start) as queue,
+        ):
+            in_flight = InFlightTask(queue, in_flight_max, visibility_s, gateway.metrics.expired.inc)
+            await self._run_leased(subscription, in_flight)
 
     async def _run_leased(self, subscription: Subscription, in_flight: InFlightTask) -> None:
         async def deliver() -> None:
@@ -148,14 +136,7 @@ class SubscribeCall:
         finally:
             in_flight.close()
 
-    async def _deliver_held(self, queue: OpenQueue, in_flight_max: int, visibility_s: float) -> None:
-        while queue.is_full or len(queue.held) >= in_flight_max:
-            queue.released.clear()
-            await queue.released.wait()
-        deliveries = await queue.take(min(RECEIVED_MAX, in_flight_max - len(queue.held)), None, visibility_s)
-        await self._send([one.message for one in deliveries], [one.receipt for one in deliveries])
-
-    async def _handle_for_queue(self, subscription: Subscription, request: Request, via: InFlightTask | None) -> None:
+    async def _handle_for_queue(self, subscription: Subscription, request: Request, via: InFlightTask) -> None:
         queues, acknowledged = self._gateway.queues, set[str]()
         match request.WhichOneof("request"):
             case "ack":

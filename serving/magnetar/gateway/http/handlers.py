@@ -232,8 +232,8 @@ _EXPIRED = (
     "no longer has the messages"
 )
 _NOT_HELD = (
-    "these receipts have expired: their visibility timeout has passed, the messages were acknowledged or nacked, the "
-    "subscription was moved, or another gateway delivered them below feature level 8"
+    "these receipts have expired: their visibility timeout has passed, the messages were acknowledged or nacked, "
+    "or the subscription was moved"
 )
 
 

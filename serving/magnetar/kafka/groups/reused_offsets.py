@@ -19,7 +19,6 @@ from magnetar.broker_api.api import BrokerApi
 from magnetar.kafka.groups.authorization import CHECKED_MAX, topics_of
 from magnetar.kafka.groups.events import GroupOffset
 from magnetar.kafka.groups.group_shard import GroupShard
-from magnetar.kafka.partitions.epochs import has_epochs
 from magnetar.kafka.protocol.apis import KafkaConnection, KafkaRequest
 from magnetar.metadata.model.leader_epochs import raised_epochs
 from magnetar.metadata.model.records import TopicRecord
@@ -70,16 +69,12 @@ class StaleMembers:
 
     async def check_member(self, request: KafkaRequest, groups: GroupShard, names: Iterable[str]) -> dict[int, int]:
         """Checks a join or a heartbeat for these topics. Returns their epochs, with which a new group must begin."""
-        if not has_epochs(self._broker):
-            return {}
         topics = await self._look_up(request, [name for name in islice(names, CHECKED_MAX) if is_name(name)])
         groups.shard.check_served()
         return self._check(request, groups, topics, is_reading=False)
 
     def check_commit(self, request: KafkaRequest, groups: GroupShard, topics: Iterable[TopicRecord]) -> bool:
         """Checks a commit whose offsets were stamped with these records. Returns False if rule 3 refuses it."""
-        if not has_epochs(self._broker):
-            return True
         group, member_id = request.body["group_id"], request.body.get("member_id")
         epochs = self._check(request, groups, topics, is_reading=_is_member(groups, group, member_id))
         return bool(member_id) or not epochs or self._removed.get(request.connection) != group

@@ -21,7 +21,6 @@ from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.kafka.protocol.slices import in_slices
 from magnetar.metadata.model.access_codec import grant_to_message
 from magnetar.metadata.model.access_records import AccessMode, AclOperation, AclRecord, GrantRecord, ResourceType
-from magnetar.metadata.model.levels import KAFKA_ACLS
 from magnetar.node.authorization import Resource, Rule
 from magnetar.node.rpc import Context
 from magnetar.v1 import access_pb2
@@ -94,16 +93,11 @@ class AclRequests:
         return 0 if record.restricts else 2
 
     async def _create(self, request: KafkaRequest, creation: Message, context: Context) -> None:
-        record, can_store = record_of(creation, self._namespace), KAFKA_ACLS in self._broker.features
+        record = record_of(creation, self._namespace)
         if isinstance(record, GrantRecord):
             with request.context.auditing(creation):
                 await self._change(record, context, revoke=False)
-        elif (can_store and may_create(record, context)) or not self._is_included(record, context):
-            if not can_store:
-                raise UnsupportedAcl(
-                    "the cluster's feature level does not allow this ACL: raise it with `magnetar cluster level "
-                    "--raise`"
-                )
+        elif may_create(record, context) or not self._is_included(record, context):
             with request.context.auditing(creation):
                 await self._acls.create(record, context)
 

@@ -28,8 +28,6 @@ if TYPE_CHECKING:
 CONFIRMS_ID_FROM = 4
 """The first JoinGroup version in which the broker can give a new client its member id and ask it to rejoin."""
 
-LIBRDKAFKA_FINDS_BY = 2
-"""The FindCoordinator version that librdkafka and older clients use. The Java client uses a higher version."""
 
 GROUP_KEY, TRANSACTION_KEY = 0, 1
 """The key types of FindCoordinator."""
@@ -58,7 +56,6 @@ class GroupHandler:
         self._stale = stale
         self._transactions = transactions
         self._cluster = cluster
-        self._has_warned = False
 
     def handlers(self) -> Handlers:
         return {
@@ -83,12 +80,6 @@ class GroupHandler:
             refused = rpc_error_of(error)
             if refused is None:
                 raise
-            if refused.reason == common_pb2.ERROR_REASON_REFUSED and key_type == TRANSACTION_KEY:
-                return {"error_code": _no_transactions(request.version), "error_message": refused.message, **NO_NODE}
-            if refused.reason == common_pb2.ERROR_REASON_REFUSED and not self._has_warned:
-                # Clients do not show the reason, so it is logged. They also retry, so it is logged only once.
-                self._has_warned = True
-                log.warning("Kafka clients cannot consume in groups", reason=refused.message)
             return {"error_code": ErrorCode.COORDINATOR_NOT_AVAILABLE, "error_message": refused.message, **NO_NODE}
         nodes = self._cluster.nodes(request.connection)
         leader = self._cluster.leader(shard_id, nodes)
@@ -238,16 +229,6 @@ def code_of(error: Exception) -> ErrorCode:
     if refused.reason == common_pb2.ERROR_REASON_MESSAGE_TOO_LARGE:
         return ErrorCode.INVALID_REQUEST
     return ErrorCode.NOT_COORDINATOR
-
-
-def _no_transactions(version: int) -> ErrorCode:
-    """Returns the error code that tells a client that the cluster's feature level does not allow transactions.
-
-    The code depends on the client. librdkafka stops retrying only on TRANSACTIONAL_ID_AUTHORIZATION_FAILED, and never
-    shows the error message. The Java client hides the message for that code, but shows the message for any other code.
-    """
-    is_librdkafka = version <= LIBRDKAFKA_FINDS_BY
-    return ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED if is_librdkafka else ErrorCode.INVALID_REQUEST
 
 
 def _join_request(request: KafkaRequest, caller: int) -> JoinRequest:

@@ -32,7 +32,6 @@ from magnetar.kafka.protocol.apis import ApiKey, Handlers, KafkaRequest, Message
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.kafka.protocol.operations import group_operations
 from magnetar.kafka.protocol.slices import in_slices
-from magnetar.metadata.model.levels import INCREMENTAL_GROUPS
 from magnetar.rpc.address import split_address
 from magnetar.wire.names import NAME_LENGTH_MAX
 
@@ -71,7 +70,6 @@ class IncrementalGroupHandler:
         self._coordinator = coordinator
         self._topics = topics
         self._namespace = coordinator.namespace
-        self._has_warned = False
 
     def handlers(self) -> Handlers:
         return {ApiKey.CONSUMER_GROUP_HEARTBEAT: self._heartbeat, ApiKey.CONSUMER_GROUP_DESCRIBE: self._describe}
@@ -106,8 +104,6 @@ class IncrementalGroupHandler:
 
     async def _execute(self, request: KafkaRequest, heartbeat: Heartbeat) -> HeartbeatResult:
         group = request.body["group_id"]
-        if heartbeat.epoch == JOIN_EPOCH:
-            self._check_feature_level()
         groups = await self._coordinator.groups(group)
         epochs: dict[int, int] = {}
         if heartbeat.epoch >= JOIN_EPOCH:
@@ -128,20 +124,6 @@ class IncrementalGroupHandler:
                 "the group's members consume only topics that this client may not consume: use another group id",
             )
         return await groups.incremental_heartbeat(group, heartbeat, epochs)
-
-    def _check_feature_level(self) -> None:
-        """Rejects new members while a broker of an older version could become the group's coordinator."""
-        if INCREMENTAL_GROUPS in self._broker.features:
-            return
-        problem = (
-            "the cluster's feature level does not allow group.protocol=consumer: raise it with "
-            "`magnetar cluster level --raise`, or use group.protocol=classic"
-        )
-        if not self._has_warned:
-            # Clients show their own text instead of the broker's error message, so the broker also logs the message.
-            self._has_warned = True
-            log.warning("a Kafka client cannot join its group", reason=problem)
-        raise HeartbeatRejected(ErrorCode.UNSUPPORTED_VERSION, problem)
 
     async def _with_topics(self, request: KafkaRequest, heartbeat: Heartbeat, member: Member | None) -> Heartbeat:
         """Adds the member's subscription and its topics to the heartbeat.

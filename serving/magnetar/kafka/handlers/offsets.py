@@ -24,7 +24,6 @@ from magnetar.kafka.groups.leftovers import adopt_leftovers, may_have_leftovers
 from magnetar.kafka.groups.reused_offsets import StaleMembers, resumed, stamped
 from magnetar.kafka.handlers.groups import code_of, problem_of_group
 from magnetar.kafka.handlers.transactions import producer_of
-from magnetar.kafka.partitions.epochs import has_epochs
 from magnetar.kafka.partitions.offsets_view import is_view, viewed_topic
 from magnetar.kafka.protocol.apis import ApiKey, Handlers, KafkaConnection, KafkaRequest, Message, Response
 from magnetar.kafka.protocol.errors import ErrorCode
@@ -315,7 +314,7 @@ class OffsetHandler:
             if stored := {one: offsets[one] for one in asked if one in offsets}:
                 async with loading(shards[0]):
                     offsets = await resumed(self._broker, record, stored)
-                if may_resume and has_epochs(self._broker):
+                if may_resume:
                     for one in with_foreign_epochs(record, offsets):
                         offsets[one] = offsets[one]._replace(leader_epoch=None)
         partitions = []

@@ -8,7 +8,7 @@ from collections.abc import Set
 from dataclasses import replace
 
 from magnetar.broker_api.api import BrokerApi
-from magnetar.catalog.errors import operation_refused, topic_name, topic_not_found
+from magnetar.catalog.errors import topic_name, topic_not_found
 from magnetar.catalog.partitions import partition_shards
 from magnetar.kafka.handlers.metadata import MetadataHandler
 from magnetar.kafka.handlers.topics import RESPONSE_S, TopicProblem, problem_of
@@ -16,7 +16,6 @@ from magnetar.kafka.partitions.replicas import stored_copies
 from magnetar.kafka.protocol.apis import ApiKey, Handlers, KafkaRequest, Message, Response
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.kafka.protocol.slices import in_slices
-from magnetar.metadata.model.levels import REPLICATION_FACTORS
 from magnetar.metadata.model.records import TopicPurpose, TopicRecord
 from magnetar.node.authorization import Rule
 
@@ -55,11 +54,6 @@ class Reassignments:
         broker, topic = self._broker, topic_name(f"{self._broker.settings.kafka_namespace}/{name}")
         if not request.connection.has_permission(Rule.OPERATE) and (problem := request.why_refused(topic)):
             raise TopicProblem(ErrorCode.CLUSTER_AUTHORIZATION_FAILED, problem)
-        if REPLICATION_FACTORS not in broker.features:
-            raise operation_refused(
-                "the cluster's feature level does not allow replication factors: raise it with `magnetar cluster level "
-                "--raise`"
-            )
         factor = _factor_of(assigned, self._cluster.replica_nodes(request.connection))
 
         def change(record: TopicRecord) -> TopicRecord:

@@ -20,10 +20,8 @@ from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.kafka.protocol.principals import ANONYMOUS_USER
 from magnetar.kafka.protocol.slices import in_slices
 from magnetar.metadata import listing
-from magnetar.metadata.cluster.feature_level import feature_blocker
 from magnetar.metadata.model.access_codec import decode_token, encode_token
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.model.levels import PASSWORDS
 from magnetar.metadata.store import Delete, MetadataStore, Operation, Put
 from magnetar.node.rpc import Context
 from magnetar.wire.names import InvalidName, check_name
@@ -87,7 +85,7 @@ class ScramUserRequests:
         if problem := _problem(user, changes):
             return problem
         if any(map(_sets_password, changes)):
-            await self._check_may_set(request)
+            self._check_may_set(request)
         writes: list[Operation] = []
         for change in changes:
             algorithm = ALGORITHMS[change["mechanism"]]
@@ -111,14 +109,12 @@ class ScramUserRequests:
         await self._access.applied(written.revision)
         return {}
 
-    async def _check_may_set(self, request: KafkaRequest) -> None:
+    def _check_may_set(self, request: KafkaRequest) -> None:
         if not is_private(request.connection):
             raise operation_refused(
                 "the credentials were sent in plain text, where others can read them: connect with TLS, and choose "
                 "another password"
             )
-        if blocker := await feature_blocker(self._store, self._keyspace, PASSWORDS):
-            raise operation_refused(f"SCRAM users cannot be created yet: {blocker}")
 
 
 def _described(user: str, infos: list[Message]) -> Message:

@@ -44,7 +44,6 @@ from magnetar.kafka.partitions.topic_ids import NO_ID
 from magnetar.kafka.protocol.apis import RULES, ApiKey, Handlers, KafkaRequest, Message, Response
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.kafka.protocol.slices import in_slices
-from magnetar.metadata.model.levels import COMPACTION, LARGE_MESSAGES, REPLICATION_FACTORS
 from magnetar.metadata.model.records import Cleanup, Policy, TieringPolicy, TopicPurpose, TopicRecord
 from magnetar.node.authorization import Rule
 from magnetar.node.rpc import RpcError
@@ -114,15 +113,12 @@ class TopicRequests:
         topic = self._named(request, asked["name"])
         count = _partition_count(asked, self._settings.kafka_partitions)
         settings = checked((one["name"], one["value"]) for one in asked["configs"])
-        keeping = retention_of(settings)
-        if COMPACTION in self._broker.features:
-            keeping = compaction_after(keeping, settings, settings)
-            check_lags(keeping)
+        keeping = compaction_after(retention_of(settings), settings, settings)
+        check_lags(keeping)
         if raised_bytes := await self._raised_limit(TopicRecord(topic, 0, ()), settings):
             keeping = replace(keeping, max_message_bytes=raised_bytes)
         partitions = Partitions(keeping, tuple(sorted(settings.items())))
-        if REPLICATION_FACTORS in self._broker.features:
-            partitions = replace(partitions, replication_factor=_replication_factor(asked))
+        partitions = replace(partitions, replication_factor=_replication_factor(asked))
         if not request.body["validate_only"] and await self._has_store(settings, settings):
             partitions = replace(partitions, tiering=tiering_after(TieringPolicy(), settings, settings))
         if request.body["validate_only"]:
@@ -242,15 +238,14 @@ class TopicRequests:
             async def altered_record(before: TopicRecord) -> TopicRecord:
                 after = change(before, asked["configs"], self._topics.policies.known)
                 named = {one["name"] for one in asked["configs"]}
-                await self._topics.check_kafka_allowed(before.topic)
                 named |= dict(before.kafka_settings).keys() - dict(after.kafka_settings).keys()
                 if MESSAGE_BYTES in named and (size := await self._raised_limit(after, dict(after.kafka_settings))):
                     keeping = replace(after.policy.keeping, max_message_bytes=size)
                     after = replace(after, policy=replace(after.policy, keeping=keeping))
-                compacted = self._compacted(after, named)
+                compacted = with_kafka_settings(after, named)
                 if is_planned or not await self._has_store(dict(after.kafka_settings), named):
                     return compacted
-                return self._compacted(_tiered(after, named), named)
+                return with_kafka_settings(_tiered(after, named), named)
 
             await (altered_record(record) if is_planned else self._topics.change(record.topic, altered_record))
             return {}
@@ -270,15 +265,9 @@ class TopicRequests:
             problem = f"{MESSAGE_BYTES} is above the limit that an operator has set: use at most {ceiling}"
             raise TopicProblem(ErrorCode.POLICY_VIOLATION, problem)
         wanted = min(asked, ceiling)
-        if LARGE_MESSAGES not in self._broker.features or wanted <= sizes.of(record):
+        if wanted <= sizes.of(record):
             return 0
         return 0 if await sizes.obstacle(self._settings.kafka_namespace, record) else wanted
-
-    def _compacted(self, record: TopicRecord, changed: Collection[str]) -> TopicRecord:
-        """Applies the changed compaction settings, if the feature level allows compaction. Raises InvalidPolicy."""
-        if COMPACTION in self._broker.features or record.policy.keeping.cleanup is not None:
-            return with_kafka_settings(record, changed)
-        return record
 
     async def _has_store(self, settings: Mapping[str, str], changed: Collection[str]) -> bool:
         """Returns whether the changed settings for tiered storage take effect, and sets up the default store if needed.

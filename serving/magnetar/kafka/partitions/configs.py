@@ -9,8 +9,7 @@
    `max.message.bytes` and the settings for timestamps take effect when messages are published. The settings for tiered
    storage change the policy only if the cluster has an object store at the time when a client sets them. Apart from
    those for compaction and `min.insync.replicas` (`catalog/placement.py`), all other settings have no effect.
-4. `catalog/compaction.py` translates the settings for compaction. Below the feature level for compaction, a topic with
-   `cleanup.policy=compact` keeps all of its messages.
+4. `catalog/compaction.py` translates the settings for compaction.
 
 Pure: this module does no I/O.
 """

@@ -1,7 +1,4 @@
-"""Provides the leader epochs of partitions (`metadata/model/leader_epochs.py`), and checks those that clients send.
-
-Partitions have no epochs while the feature level allows older brokers, which would deliver batches without them.
-"""
+"""Provides the leader epochs of partitions (`metadata/model/leader_epochs.py`), and checks those that clients send."""
 
 import asyncio
 from weakref import WeakKeyDictionary
@@ -17,7 +14,6 @@ from magnetar.metadata.model.leader_epochs import (
     leader_epochs,
     raised_epochs,
 )
-from magnetar.metadata.model.levels import IDENTITY
 from magnetar.metadata.model.records import EPOCHS_SKIPPED, TopicRecord
 from magnetar.metadata.store import MetadataError
 from magnetar.node.rpc import RpcError
@@ -29,10 +25,6 @@ FORGET_S = 600.0
 DELETED_MAX = 10_000
 
 
-def has_epochs(broker: BrokerApi) -> bool:
-    return IDENTITY in broker.features
-
-
 class AdvertisedEpochs:
     """The epochs in Metadata responses.
 
@@ -42,14 +34,11 @@ class AdvertisedEpochs:
     """
 
     def __init__(self, broker: BrokerApi) -> None:
-        self._broker = broker
         self._deleted_s: dict[str, float] = {}
         broker.topics.on_topic.append(self._topic_changed)
 
     def of(self, topic: TopicRecord) -> tuple[dict[int, int], int]:
         """Returns the raised epochs by shard id, and the epoch of all other shards."""
-        if not has_epochs(self._broker):
-            return {}, NO_EPOCH
         deleted_s = self._deleted_s.get(topic.topic)
         is_recent = deleted_s is not None and asyncio.get_running_loop().time() < deleted_s + FORGET_S
         return raised_epochs(topic), NO_EPOCH if is_recent else 0
@@ -90,7 +79,7 @@ class ServedEpochs:
         return True
 
     def of(self, shard: ServedShard | ErrorCode) -> LeaderEpochs:
-        if isinstance(shard, ErrorCode) or not has_epochs(self._broker):
+        if isinstance(shard, ErrorCode):
             return NO_EPOCHS
         known = self._known.get(shard)
         return NEVER_TRUNCATED if known is None else known[1]

@@ -123,8 +123,6 @@ class ProducedBatch:
 class KafkaOpening:
     """A Kafka producer that is open at a shard. It turns the shard's callbacks into responses for its batches."""
 
-    older_client = ""
-    """Always empty. The field concerns splits and merges, which never happen in a topic with partitions."""
     is_scheduler = False
 
     def __init__(

@@ -18,7 +18,7 @@ Rules:
 Pure: this module does no I/O.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from pyroaring import BitMap64
@@ -463,11 +463,6 @@ class CursorTable:
         self._stored_floors: dict[str, int] = {}
         self.hidden_floor = 0
         """The offset below which the cursors of hidden subscriptions retain no messages. It is not stored."""
-        self.stores_returned: Callable[[], bool] = lambda: True
-        """Returns whether all brokers support stored delivery counts and delays.
-
-        Until they do, the counts and delays are kept only in memory.
-        """
 
     @property
     def waiting(self) -> bool:
@@ -519,16 +514,16 @@ class CursorTable:
         The messages are delayed at least until the change is stored.
         """
         cursor = self.cursor(subscription)
-        change, to_store = cursor._unacked(change), self.stores_returned()
+        change = cursor._unacked(change)
         if not change.offsets:
             return False
-        cursor.returned.redeliver(change, to_store=to_store)
+        cursor.returned.redeliver(change)
         if change.leases:
             # A lease can change several times within one group, so these changes keep their order.
             self._append(CursorAcked(subscription, returned=(change,)))
-        elif to_store:
+        else:
             self._waiting_ack(subscription).redeliver(change)
-        return to_store
+        return True
 
     def set_outgoing(self, subscription: str, done: Sequence[Range], outgoing: OutgoingList) -> None:
         """Acknowledges the scheduled messages `done`, which have been published, and sets the next list to publish.
@@ -689,9 +684,8 @@ class CursorTable:
 
     def snapshot(self, snapshot_id: int, producers: Sequence[bytes], covered_offset: int) -> list[SnapshotPart]:
         """Returns the table and the producer chunks in parts of at most PART_BYTES_MAX (or one larger chunk)."""
-        returned = self.stores_returned()
         items: list[CursorPiece | TransactionPiece | bytes] = [
-            piece for cursor in self.cursors.values() for piece in cursor.pieces(with_returned=returned)
+            piece for cursor in self.cursors.values() for piece in cursor.pieces()
         ]
         items += [*self.transactions.pieces(_serialized), *producers]
         contents: list[list[CursorPiece | TransactionPiece | bytes]] = [[]]

@@ -177,13 +177,12 @@ class Redeliveries:
         if change.due_us:
             self._delay(change)
 
-    def redeliver(self, change: CursorRedelivery, *, to_store: bool) -> None:
-        """Applies a new change. With `to_store`, its messages are delayed at least until `stored` is called."""
+    def redeliver(self, change: CursorRedelivery) -> None:
+        """Applies a new change. Its messages are delayed at least until `stored` is called."""
         self.apply(change)
         if not change.due_us:
             self._delay(change)
-        if to_store:
-            self._unstored |= change.offsets
+        self._unstored |= change.offsets
 
     def taken(self) -> None:
         """Records that all changes so far are being stored."""

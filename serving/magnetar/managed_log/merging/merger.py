@@ -122,7 +122,7 @@ class Merger:
 
     def _limits(self) -> MergeLimits | None:
         shard, trimmer = self._shard, self._trimmer
-        if shard.merging is None or not shard.merging.is_enabled() or not trimmer.may_trim or trimmer.is_offloading():
+        if shard.merging is None or not shard.merging.is_enabled or not trimmer.may_trim or trimmer.is_offloading():
             return None
         facts = trimmer.refresh_rules(), shard.settings, trimmer.floor, trimmer.stable_offset
         return limits_of(shard.record, *facts, only_hidden=trimmer.only_hidden)
@@ -362,7 +362,7 @@ def unopened_look_again_us(record: ShardRecord, parts: LogParts) -> int:
     if segments and segments[0].merge:
         segments = (*divided(segments[0], earliest_cut(segments[0], settings.segment_us)), *segments[1:])
     due_us = look_again_us(ClosedLog(segments), DEFAULT_RULES, settings.retention_unsubscribed_us, now_us)
-    if parts.merging is None or not parts.merging.is_enabled() or record.archive or record.compaction.compacted_to:
+    if parts.merging is None or not parts.merging.is_enabled or record.archive or record.compaction.compacted_to:
         return due_us
     merge_us = next_group(record.segments, MergeLimits(settings.segment_us, settings.segment_bytes), now_us).due_us
     # A broker that has just taken over shards has more urgent work.

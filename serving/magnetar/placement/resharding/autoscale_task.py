@@ -54,7 +54,6 @@ class AutoscaleTask:
     """Periodically measures shard loads and requests splits and merges. Call `run` while this broker is elected.
 
     Args:
-        may_reshard: Returns whether the cluster's feature level allows resharding.
         own_loads: Returns the loads of this broker's shards.
         is_moving: Returns whether brokers are being rebalanced, in which case nothing is resharded.
         reshard: Executes a split or merge request as if an operator had sent it.
@@ -71,7 +70,6 @@ class AutoscaleTask:
         peers: Peers,
         topics: TopicCatalog,
         policies: PolicyRecords,
-        may_reshard: Callable[[], bool],
         reshard: Callable[[SplitOrMergeRequest], Awaitable[object]],
         metrics: BrokerMetrics,
         own_loads: Callable[[], Sequence[ShardLoad]],
@@ -85,7 +83,6 @@ class AutoscaleTask:
         self._peers = peers
         self._topics = topics
         self._policies = policies
-        self._may_reshard = may_reshard
         self._metrics = metrics
         self._own_loads = own_loads
         self._is_moving = is_moving
@@ -112,7 +109,7 @@ class AutoscaleTask:
 
     async def round(self) -> None:
         """Measures the loads and makes the resulting splits and merges. Raises RpcError or MetadataUnavailable."""
-        if not self._may_reshard() or self._is_moving():
+        if self._is_moving():
             self.notices = []
             return
         decisions = await self._decisions(await self._measure())

@@ -22,11 +22,9 @@ from magnetar.catalog.topic_cache import StoredTopic
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.managed_log.errors import LogReleased
 from magnetar.managed_log.recovery import Inheritance
-from magnetar.metadata.cluster.feature_level import feature_blocker
 from magnetar.metadata.cluster.ids import IdBlocks
 from magnetar.metadata.cluster.shards import ClaimLost, ShardMetadata, ShardNotFound
 from magnetar.metadata.model.keyspace import COUNTER_SHARD, Keyspace
-from magnetar.metadata.model.levels import ELASTIC
 from magnetar.metadata.model.records import LedgerRecord, Reshard, SubscriptionRecord, TopicRecord
 from magnetar.metadata.store import MetadataStore, MetadataUnavailable
 from magnetar.metadata.txns.layouts import reshard_txn
@@ -88,12 +86,6 @@ runs.
 STATE_S = 2.0
 """Timeout for moving large cursor and producer state out of the parents' records, before producers are paused."""
 
-OLDER_S = 24 * 3600.0
-"""A shard is not resharded automatically if an older client has produced to it within this time.
-
-An older client is a client version that predates resharding. It cannot produce to a topic whose shards were split or
-merged.
-"""
 
 GIVE_UP_ERRORS = (*CLOSE_ERRORS, TimeoutError, ValueError)
 """Errors after which the parents are reopened. ValueError means that the transaction is too large."""
@@ -230,15 +222,6 @@ class ReshardTask:
                 task.cancel()
             await asyncio.gather(*stuck, return_exceptions=True)
 
-    async def check_allowed(self) -> None:
-        """Checks that the feature level allows resharding.
-
-        Raises RpcError if the feature level is too low. At a lower level, a broker may run an older version or be
-        downgraded to one, and an older version would append to a sealed shard. May also raise MetadataUnavailable.
-        """
-        if blocker := await feature_blocker(self._store, self._keyspace, ELASTIC):
-            raise operation_refused(blocker)
-
     async def execute(self, order: ReshardRequest) -> ReshardResult:
         """Performs the reshard. On return, this broker serves the children.
 
@@ -250,7 +233,6 @@ class ReshardTask:
         """
         if not order.mark:
             raise invalid_argument("the request has no idempotency key: set the field `mark` to random bytes")
-        await self.check_allowed()
         task = self._in_flight.get(order.mark)
         if task is None:
             if len(self._in_flight) >= RESHARDS_MAX:
@@ -262,7 +244,6 @@ class ReshardTask:
 
     async def planned(self, order: ReshardRequest) -> ReshardResult:
         """Returns what `execute` would do, without ids for the children. Raises the same errors as `execute`."""
-        await self.check_allowed()
         shard = await self._open(order.shard_id)
         stored = await self._topics.read(order.topic)
         try:
@@ -271,7 +252,7 @@ class ReshardTask:
             # Only the parents on this broker are checked. The remaining parents are checked when the reshard is
             # executed.
             here = [one for parent in plan.parents if (one := self._served.get(parent.shard_id)) is not None]
-            _check_usable(order, here)
+            _check_usable(here)
             await self._check_size(order.topic, plan, here)
         except CannotReshard as error:
             raise operation_refused(str(error)) from None
@@ -374,7 +355,7 @@ class ReshardTask:
 
         Raises CannotReshard, RpcError, or an error of the log or the metadata store.
         """
-        _check_usable(order, parents)
+        _check_usable(parents)
         await _store_large_states(parents)
         subscriptions = await self._check_size(order.topic, plan, parents)
         children = []
@@ -384,7 +365,7 @@ class ReshardTask:
             children.append(_Child(shard_id, await self._served.plan_ledger(stored.record, shard_id, FIRST_EPOCH)))
         # During the waits above, this broker may have lost ownership of a parent, or a parent may have gained
         # producers. Nothing is awaited between this check and the pause.
-        _check_usable(order, parents)
+        _check_usable(parents)
         return _Prepared(order, stored, plan, parents, subscriptions, children, max_shards)
 
     async def _check_size(
@@ -593,19 +574,14 @@ class ReshardTask:
                 )
 
 
-def _check_usable(order: ReshardRequest, parents: Sequence[ServedShard]) -> None:
-    """Checks that the parents can be resharded now. Raises RpcError(NOT_OWNER or UNAVAILABLE) or CannotReshard."""
+def _check_usable(parents: Sequence[ServedShard]) -> None:
+    """Checks that the parents can be resharded now. Raises RpcError(NOT_OWNER or UNAVAILABLE)."""
     for shard in parents:
         shard.check_served()
         if problem := shard.log.stalled_because():
             raise _try_again(f"shard {shard.shard_id} cannot store messages: {problem}")
         if shard.producers.keys is not None and shard.producers.keys.awaits_parents:
             raise _try_again(f"shard {shard.shard_id} is fetching idempotency keys from the shards that it replaced")
-        if client := shard.older_client(OLDER_S if order.is_automatic else 0.0):
-            raise CannotReshard(
-                f"a producer of shard {shard.shard_id} has an older version: upgrade that client first "
-                f"(client=`{client}`)"
-            )
 
 
 async def _store_large_states(parents: Sequence[ServedShard]) -> None:

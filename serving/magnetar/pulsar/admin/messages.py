@@ -7,7 +7,6 @@ from datetime import UTC, datetime, timedelta
 from http import HTTPStatus
 
 from magnetar.node.authorization import Resource, Rule
-from magnetar.node.rpc import unavailable
 from magnetar.pulsar import ids
 from magnetar.pulsar.admin.call import Binary, Call, HttpProblem
 from magnetar.pulsar.protocol.frames import parse_content
@@ -61,8 +60,6 @@ async def by_id(call: Call) -> Binary:
         raise HttpProblem("the ledger id and the entry id must be whole numbers of at most 19 digits")
     ledger, entry, shard_id = int(call.variables["ledger"]), int(call.variables["entry"]), await call.only_shard_id()
     found = await call.ask_owner(shard_id, batch_at=ids.offset_of(entry))
-    if not found.HasField("batch_at"):
-        raise unavailable("the owner of the partition runs an older version: upgrade it")
     batch = found.batch_at
     index, present = ids.offset_of(entry) - batch.first_offset, {one.index for one in batch.messages}
     if ledger == _ledger(shard_id, found) and index in present:

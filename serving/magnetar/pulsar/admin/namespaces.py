@@ -9,7 +9,6 @@ from http import HTTPStatus
 from typing import Any
 
 from magnetar.catalog.policy import FIELDS
-from magnetar.metadata.model.levels import PULSAR_EXTRAS
 from magnetar.node.authorization import Resource, Rule
 from magnetar.node.rpc import unavailable
 from magnetar.node.settings import is_every_interface
@@ -142,9 +141,8 @@ async def _existing_tenant(call: Call) -> set[str]:
 
 
 async def _declare(call: Call, method: str, name: str, settings: dict[str, object] | None) -> None:
-    if PULSAR_EXTRAS in call.broker.features:
-        with call.context.for_method(method).auditing({"namespace": name}):
-            await call.broker.topics.declared.set(name, None if settings is None else json.dumps(settings))
+    with call.context.for_method(method).auditing({"namespace": name}):
+        await call.broker.topics.declared.set(name, None if settings is None else json.dumps(settings))
 
 
 # --- namespaces ---

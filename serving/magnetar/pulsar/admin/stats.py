@@ -14,7 +14,6 @@ from magnetar.catalog.partitions import partition_shards
 from magnetar.catalog.policy import policy_of
 from magnetar.metadata.model.records import SubscriptionRecord, SubscriptionType, TopicRecord
 from magnetar.node.authorization import Resource, Rule
-from magnetar.node.rpc import unavailable
 from magnetar.pulsar import ids
 from magnetar.pulsar.admin.call import Call, HttpProblem
 from magnetar.pulsar.protocol.names import shown
@@ -82,8 +81,6 @@ async def _described(call: Call, shard_ids: Sequence[int]) -> tuple[Sequence[Sub
     records = await call.broker.topics.subscriptions.all(call.name.topic)
     ask = partial(call.ask_owner, segments=True, ages=True, subscriptions=[record.name for record in records])
     shards = await bounded_map(ask, shard_ids)
-    if not all(one.HasField("traffic") for one in shards):
-        raise unavailable("the owner of a partition runs an older version: ask that broker, or upgrade it")
     return records, shards
 
 
@@ -120,7 +117,6 @@ def _stats(call: Call, topic: TopicRecord, records: Sequence[SubscriptionRecord]
 
 
 def _publishers(traffic: pb.ShardTraffic, has_names: bool) -> list[dict[str, object]]:
-    """An owner that runs an older version sends no details."""
     return [
         {"producerName": name * has_names}
         | ({"clientVersion": details.software, "metadata": dict(details.labels)} if has_names and details else {})

@@ -3,7 +3,6 @@
 from magnetar.broker_api.api import BrokerApi
 from magnetar.broker_api.consuming import ShardConsumer
 from magnetar.metadata.model.codec import start_position_to_message
-from magnetar.metadata.model.levels import LEASES
 from magnetar.metadata.model.records import Anchor, AtOffset, AtTime, StartPosition
 from magnetar.pulsar import ids
 from magnetar.pulsar.consumers.bookmarks import Bookmark
@@ -19,9 +18,6 @@ from magnetar.wire.names import NON_DURABLE
 from magnetar.wire.pulsar import commands_pb2 as pb
 
 _QUEUES = (pb.Subscribe.SHARED, pb.Subscribe.KEY_SHARED)
-
-_FEATURES = (LEASES,)
-"""With LEASES, a consumer may turn a queue's key order on and off. Without LIMITS, rate limits divide no batch."""
 
 
 def check_supported(request: pb.Subscribe) -> None:
@@ -57,7 +53,7 @@ async def attach(
         consumer=port.name,
         dead_letter_topic="",
     )
-    return await broker.consuming.subscribe(client, native, port, _FEATURES, alone=True, admit=port.admit)
+    return await broker.consuming.subscribe(client, native, port, is_native=False, alone=True, admit=port.admit)
 
 
 def _check_durability(shard: ServedShard, name: str) -> None:
@@ -105,7 +101,7 @@ async def open_reader(
         await bookmark.store(offset)
         start = AtOffset(offset) if offset > shard.log.kept_from else Anchor.EARLIEST
     native = broker_pb2.OpenReader(topic=shard.topic, shard_id=shard.shard_id, start=start_position_to_message(start))
-    return await broker.consuming.open_reader(client, native, port, _FEATURES), bookmark
+    return await broker.consuming.open_reader(client, native, port, is_native=False), bookmark
 
 
 async def _reader_start(shard: ServedShard, partition: Partition, named: pb.MessageId) -> StartPosition:

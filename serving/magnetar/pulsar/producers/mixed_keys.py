@@ -9,7 +9,6 @@ from contextlib import suppress
 from dataclasses import replace
 
 from magnetar.broker_api.api import BrokerApi
-from magnetar.metadata.model.levels import PULSAR_EXTRAS
 from magnetar.metadata.model.records import TopicRecord
 from magnetar.metadata.store import MetadataError
 from magnetar.node.rpc import RpcError
@@ -19,8 +18,8 @@ MARK_S = 2.0
 NOTICES_MAX = 20
 
 
-def needs_mark(broker: BrokerApi, record: TopicRecord) -> bool:
-    return record.partitions > 1 and not record.has_pulsar_keys and PULSAR_EXTRAS in broker.features
+def needs_mark(record: TopicRecord) -> bool:
+    return record.partitions > 1 and not record.has_pulsar_keys
 
 
 async def mark(broker: BrokerApi, topic: str) -> None:

@@ -81,7 +81,6 @@ class Producer:
     """
 
     epoch = 0
-    older_client = ""
     is_scheduler = False
 
     def __init__(
@@ -103,7 +102,7 @@ class Producer:
         self.failure: RpcError | None = None
         self.on_close: list[Callable[[], None]] = []
         self._broker, self._record = broker, partition.record
-        self._marks_keys = mixed_keys.needs_mark(broker, partition.record)
+        self._marks_keys = mixed_keys.needs_mark(partition.record)
         self._ledger = ledger_id(shard.log.record)
         self._mark_ids = mark_ids(self.producer_id)
         self._marks = NO_SEQUENCE, NO_SEQUENCE

@@ -12,7 +12,6 @@ from functools import partial
 from typing import Any
 
 from magnetar.broker_api.api import BrokerApi
-from magnetar.metadata.model.levels import PULSAR_EXTRAS
 from magnetar.node.authorization import Resource, Rule
 from magnetar.node.rpc import RpcError, unavailable
 from magnetar.pulsar.producers.access import AccessModes
@@ -224,8 +223,6 @@ class ProducerSession:
     ) -> None:
         is_compacted = producer.shard.log.keeping.compaction is not None
         try:
-            if envelope.chunk_count > 1 and PULSAR_EXTRAS not in self._all.broker.features:
-                raise Refusal("the cluster's feature level does not allow chunks: run `magnetar cluster level --raise`")
             incoming = translate(envelope, payload, self._publishing.max_message_bytes, is_compacted=is_compacted)
             producer.append(send, incoming, share)
         except Refusal as refusal:

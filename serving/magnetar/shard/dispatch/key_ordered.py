@@ -28,8 +28,7 @@ its slot. Rules:
    the later messages of the slot until the delay ends. A postponed message always counts as having no key, so
    later messages can overtake it. A leased message therefore withholds the earlier messages of its slot too.
 9. The header of a batch from a Kafka client has only one slot, so the slots of its records are derived from their keys.
-   Older brokers use the header's slot, and store it with delays and leases. Deriving therefore begins only when all
-   brokers support it, and only while no message is tracked under the header's slot.
+   Older brokers stored the header's slot with delays and leases, so those messages are read again.
 10. A message that its restricted consumer must not receive is withheld, and so are the later messages of its slot. From
     then on, restricted consumers have slots only while there is no other consumer.
 
@@ -40,7 +39,7 @@ Pure: this module does no I/O.
 """
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 from pyroaring import BitMap64
 
@@ -128,7 +127,6 @@ class KeyOrderedDispatch(QueueDispatch):
             messages. No new message of such a slot may be delivered.
         unknown: The pending messages whose slot is unknown because their consumer held them before it attached. Nothing
             is delivered until their slots have been read.
-        spreads_keys: Whether the slots of Kafka records are derived from their keys.
     """
 
     look_ahead_step = LOOK_AHEAD_STEP
@@ -139,7 +137,6 @@ class KeyOrderedDispatch(QueueDispatch):
         cursor: QueueCursor,
         first_slot: int = 0,
         last_slot: int = SLOTS - 1,
-        may_spread_keys: Callable[[], bool] = lambda: False,
     ) -> None:
         super().__init__(cursor)
         self.assignment = Assignment(first_slot, last_slot)
@@ -168,12 +165,9 @@ class KeyOrderedDispatch(QueueDispatch):
         without_slot = cursor.returned.delayed - BitMap64(cursor.returned.slots) - cursor.returned.leases.offsets
         if len(without_slot) > DELAYED_READ_MAX:
             cursor.returned.end_all_delays()
-        self._may_spread_keys = may_spread_keys
-        self.spreads_keys = may_spread_keys()
-        if self.spreads_keys:
-            # These slots may have come from the header of a Kafka batch, so their messages are read again.
-            for offset in [offset for offset, slot in cursor.returned.slots.items() if slot == first_slot]:
-                del cursor.returned.slots[offset]
+        # These slots may have come from the header of a Kafka batch, so their messages are read again.
+        for offset in [offset for offset, slot in cursor.returned.slots.items() if slot == first_slot]:
+            del cursor.returned.slots[offset]
         self._find_delayed()
 
     # Events
@@ -354,9 +348,6 @@ class KeyOrderedDispatch(QueueDispatch):
     def _plan_for_assignment(self, end_offset: int, bytes_max: int, effects: list[Effect]) -> None:
         if self._are_all_blocked or not self.has_capacity:
             return
-        if not self.spreads_keys and self._may_spread_keys() and self._tracks_nothing:
-            self.spreads_keys = True
-            self.batches.clear()
         if not self._load_delayed_slots() or not self._load_held_slots():
             return
         self._unpark()
@@ -375,11 +366,6 @@ class KeyOrderedDispatch(QueueDispatch):
             # delayed message need not wait, so deliver them now.
             if self.delayed:
                 bytes_max = self._deliver_ready(bytes_max, effects)
-
-    @property
-    def _tracks_nothing(self) -> bool:
-        is_pending = any(consumer.pending for consumer in self.consumers.values())
-        return not (is_pending or self.waiting or self.withheld or self.cursor.returned.delayed)
 
     def _deliver_ready(self, bytes_max: int, effects: list[Effect]) -> int:
         """Delivers waiting messages in offset order, within each consumer's allowance.
@@ -509,7 +495,7 @@ class KeyOrderedDispatch(QueueDispatch):
         if batch.slots is None:
             header = wire_batch.parse_header(batch.data, check=False)
             batch.slots = wire_batch.slots(batch.data, header)
-            if self.spreads_keys and wire_batch.kafka_records_of(batch.data) is not None:
+            if wire_batch.kafka_records_of(batch.data) is not None:
                 batch.slots = slots_of_records(batch.data, header, self.assignment.first_slot, self.assignment.width)
         if self.slots.crowded():
             self._drop_slots()

@@ -104,17 +104,16 @@ class RedeliveryQueue:
             core.nack(consumer, start, end)
         return durable
 
-    def add_lost(self, core: QueueDispatch, consumer: int, *, excuses: bool) -> None:
+    def add_lost(self, core: QueueDispatch, consumer: int) -> None:
         """Releases all messages of a consumer that has not reconnected. Errors from the log propagate.
 
-        The broker cannot tell which of the messages the application had received, so with `excuses` their deliveries
+        The broker cannot tell which of the messages the application had received, so their deliveries
         are excused. Suspects are the exception: they were delivered apart from each other, so they probably caused the
         earlier disconnections too.
         """
-        delay_us = SUSPECT_DELAY_US if self._log.stores_returned else 0
-        suspects = NackedMessages(core.suspects_of(consumer), delay_us, excused=RESET_EXCUSED if excuses else 0)
+        suspects = NackedMessages(core.suspects_of(consumer), SUSPECT_DELAY_US, excused=RESET_EXCUSED)
         self.add(core, consumer, suspects, ReturnCause.LOST)
-        self.add(core, consumer, NackedMessages([(0, self._log.end_offset)], excused=int(excuses)), ReturnCause.LOST)
+        self.add(core, consumer, NackedMessages([(0, self._log.end_offset)], excused=1), ReturnCause.LOST)
 
     def postpone(self, core: QueueDispatch, delivery: Deliver, deliver_at_us: int) -> None:
         """Takes back a delivery that was not sent because it is not due yet. Errors from the log propagate."""

@@ -62,7 +62,6 @@ class Stamps:
     Methods raise RpcError or MetadataError.
 
     Args:
-        is_enabled: Returns whether the feature level allows stamps to be stored.
         verify: Returns once a peer has accepted the marker of this broker.
     """
 
@@ -70,12 +69,10 @@ class Stamps:
         self,
         store: MetadataStore,
         keyspace: Keyspace,
-        is_enabled: Callable[[], bool],
         verify: Callable[[str], Awaitable[None]],
     ) -> None:
         self._store = store
         self._keyspace = keyspace
-        self._is_enabled = is_enabled
         self.verify = verify
         self._with_run: set[str] = set()
         self._issuing: defaultdict[str, _Issuing] = defaultdict(_Issuing)
@@ -84,10 +81,8 @@ class Stamps:
 
     # --- the stamps of this cluster ---
 
-    async def issue(self, peer: str) -> GeoStamp | None:
-        """Returns a stamp that became durable during this call, or None if the feature level is too low."""
-        if not self._is_enabled():
-            return None
+    async def issue(self, peer: str) -> GeoStamp:
+        """Returns a stamp that became durable during this call."""
         await self.verify(peer)
         shared = self._issuing[peer]
         wanted = shared.begun + 1
@@ -116,16 +111,14 @@ class Stamps:
             lost_at = lost_at or result.revision
         raise too_many_changes("stamp", peer)
 
-    async def to_offer(self, peer: str) -> GeoStamp | None:
+    async def to_offer(self, peer: str) -> GeoStamp:
         """Returns the stamp that goes with a marker, without increasing the count. The first call begins a run."""
         if peer in self._with_run:
             return (await self._read(self._keyspace.own_stamp(peer)))[0]
         return await self.begin_run(peer)
 
-    async def begin_run(self, peer: str, *, at_least: int = 0) -> GeoStamp | None:
+    async def begin_run(self, peer: str, *, at_least: int = 0) -> GeoStamp:
         """Begins a run. Once the peer has it, the peer refuses the stamps of earlier runs that this cluster lacks."""
-        if not self._is_enabled():
-            return None
         key = self._keyspace.own_stamp(peer)
         for _ in range(CAS_ATTEMPTS):
             stamp, revision = await self._read(key)
@@ -170,7 +163,7 @@ class Stamps:
                 if (await compare_with_present(self._store, self._keyspace, unchanged(key, revision))).succeeded:
                     return None
                 continue
-            is_newer = (stamp.run, stamp.count) > (stored.run, stored.count) and self._is_enabled()
+            is_newer = (stamp.run, stamp.count) > (stored.run, stored.count)
             if not is_newer or await self._write(key, stamp, unchanged(key, revision)):
                 self._received[peer] = newest = GeoStamp()
                 newest.CopyFrom(stamp if is_newer else stored)  # A reference would keep the whole request in memory.
@@ -180,7 +173,7 @@ class Stamps:
     async def replace(self, peer: str, stamp: GeoStamp, condition: Compare) -> bool:
         """Follows another history of the peer from now on. Returns False if the condition does not hold."""
         self._received.pop(peer, None)
-        return not self._is_enabled() or await self._write(self._keyspace.peer_stamp(peer), stamp, condition)
+        return await self._write(self._keyspace.peer_stamp(peer), stamp, condition)
 
     async def _read(self, key: str) -> tuple[GeoStamp, int]:
         found = await self._store.get(key)

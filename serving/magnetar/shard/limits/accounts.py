@@ -101,14 +101,13 @@ class Accounts:
         self._now_s = asyncio.get_running_loop().time
         records.on_change = self._policies_changed
 
-    def connect(self, caller: Caller, topic: str, *, knows_limits: bool = True) -> Throttle:
+    def connect(self, caller: Caller, topic: str, *, may_retry: bool = True) -> Throttle:
         """Counts the caller's connection until `disconnect` is called, and returns its throttle for the topic.
 
         A connection counts once, however many throttles it has.
 
         Raises:
-            RpcError: A connection limit is reached. An older client that predates limits gets the reason REFUSED,
-                because it would retry an unknown reason forever.
+            RpcError: A connection limit is reached. Without `may_retry`, the reason is REFUSED.
         """
         scopes = scopes_of(caller, topic)
         for scope in scopes:
@@ -118,7 +117,7 @@ class Accounts:
             if 0 < (limit := account.limits.get("connections", 0)) <= len(account.connections):
                 self._metrics.refused_connections.labels(*scope).inc()
                 raise RpcError(
-                    common_pb2.ERROR_REASON_CONNECTION_LIMIT if knows_limits else common_pb2.ERROR_REASON_REFUSED,
+                    common_pb2.ERROR_REASON_CONNECTION_LIMIT if may_retry else common_pb2.ERROR_REASON_REFUSED,
                     f"the {scope.kind} has reached its connection limit: close another client, or ask an operator to "
                     f"raise the limit ({scope.kind}=`{scope.name}` limit=`{limit}`)",
                     retry_after_ms=RETRY_AFTER_MS,

@@ -6,8 +6,7 @@ reading the stream, because the client's producers in other namespaces may share
 1. Responses stay in order.
 2. The window shrinks while responses wait, so that the producer cannot store much more than the rate allows. The window
    grows while no response waits.
-3. While responses wait, the client is told so every NOTICE_S, which restarts its timeout. An older client ignores these
-   notices, and therefore gets a response at least every OLDER_CLIENT_WAIT_S.
+3. While responses wait, the client is told so every NOTICE_S, which restarts its timeout.
 4. If a producer closes while its responses wait, new producers wait instead, before they open. Otherwise, a program
    could exceed the rate by opening a producer for each batch and never waiting for the response.
 """
@@ -18,12 +17,10 @@ from collections import deque
 from collections.abc import Callable
 from typing import NamedTuple, Protocol
 
-from magnetar.shard.limits.accounts import DEBT_S_MAX, Throttle
+from magnetar.shard.limits.accounts import Throttle
 from magnetar.shard.limits.rates import Charge
 
 NOTICE_S = 0.5
-OLDER_CLIENT_WAIT_S = 20.0
-"""The longest wait of an older client for a response. It is shorter than the client's default timeout of 30 s."""
 THROTTLED_WINDOW_BYTES = 16 << 10
 
 
@@ -50,14 +47,12 @@ class HeldProducer(Protocol):
 class HeldResponses:
     """The waiting responses of one producer. `window_bytes` is the window that the client currently has."""
 
-    def __init__(self, producer: HeldProducer, window_bytes: int, *, knows_limits: bool) -> None:
+    def __init__(self, producer: HeldProducer, window_bytes: int) -> None:
         self.window_bytes = window_bytes
         self._producer = producer
-        self._wait_s_max, self._debt_s_max = (math.inf, math.inf) if knows_limits else (OLDER_CLIENT_WAIT_S, DEBT_S_MAX)
         self._waiting: deque[tuple[StoredResponse, Charge]] = deque()
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
-        self._progress_s = 0.0
 
     def __len__(self) -> int:
         return len(self._waiting)
@@ -67,11 +62,10 @@ class HeldResponses:
         now_s = self._loop.time()
         meters = () if is_duplicate else self._producer.throttle.publish
         messages = response.last_sequence - response.first_sequence + 1
-        charge = Charge(meters, messages, response.size_bytes - paid_bytes, now_s, self._debt_s_max)
+        charge = Charge(meters, messages, response.size_bytes - paid_bytes, now_s, math.inf)
         self._waiting.append((response, charge))
         if self._timer is not None:
             return
-        self._progress_s = now_s
         self._respond_to_paid()
         if not self._waiting and self.window_bytes < self._producer.window_bytes:
             self.window_bytes = min(self.window_bytes + response.size_bytes, self._producer.window_bytes)
@@ -95,23 +89,22 @@ class HeldResponses:
         while self._waiting:
             response, charge = self._waiting[0]
             wait_s = charge.wait_s(now_s)
-            if wait_s and now_s - self._progress_s < self._wait_s_max:
+            if wait_s:
                 self.window_bytes = max(self.window_bytes // 2, THROTTLED_WINDOW_BYTES)
                 self._producer.report_window(self.window_bytes, throttled=True)
                 self._timer = self._loop.call_later(min(wait_s, NOTICE_S), self._end_wait)
                 return
             self._waiting.popleft()
-            self._progress_s = now_s
             self._producer.respond(response)
 
 
-async def wait_before_opening(producer: HeldProducer, debt_s: Callable[[], float], *, knows_limits: bool) -> None:
+async def wait_before_opening(producer: HeldProducer, debt_s: Callable[[], float]) -> None:
     """Delays a new producer until `debt_s` returns 0 (rule 4).
 
     The wait never exceeds the debt at its start, so producers that close later cannot prolong it.
     """
     loop = asyncio.get_running_loop()
-    until_s = loop.time() + min(debt_s(), math.inf if knows_limits else OLDER_CLIENT_WAIT_S)
+    until_s = loop.time() + debt_s()
     while (wait_s := min(debt_s(), until_s - loop.time(), NOTICE_S)) > 0 and producer.is_opening:
         producer.report_window(THROTTLED_WINDOW_BYTES, throttled=True)
         await asyncio.sleep(wait_s)

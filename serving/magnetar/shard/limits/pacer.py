@@ -71,8 +71,7 @@ class ConsumerPacer:
     """Implements `dispatch.flow.Pacer` for a native consumer or reader.
 
     Args:
-        splits_batches: Whether the client can receive a batch in parts. An older stream consumer or reader would skip
-            all parts but the first.
+        splits_batches: Whether the client can receive a batch in parts. Pulsar's clients cannot.
         resume: Called when a wait has ended.
     """
 

@@ -82,8 +82,8 @@ class KeyChunk:
         del self.fingerprints[count * FINGERPRINT_BYTES :], self.offsets[count:], self.times_us[count:]
         del self.checksums[count:]
 
-    def to_message(self, *, with_checksums: bool = True) -> cursor_pb2.IdempotencyKeys:
-        has_checksums = with_checksums and any(self.checksums)
+    def to_message(self) -> cursor_pb2.IdempotencyKeys:
+        has_checksums = any(self.checksums)
         return cursor_pb2.IdempotencyKeys(
             shard_id=self.shard_id,
             fingerprints=bytes(self.fingerprints),
@@ -112,13 +112,11 @@ class KeyTable:
     Attributes:
         chunks: The remembered fingerprints, oldest first. No chunk is empty.
         in_flight: The fingerprints of the batches that are not durable yet.
-        stores_checksums: Whether the feature level allows snapshots to have the checksums.
     """
 
     def __init__(self, shard_id: int, *, awaits_parents: bool = False) -> None:
         self.shard_id = shard_id
         self.awaits_parents = awaits_parents
-        self.stores_checksums = False
         self.chunks: deque[KeyChunk] = deque()
         self.in_flight: set[bytes] = set()
         self._pushed: deque[tuple[object, Mapping[bytes, int], Sequence[int]]] = deque()
@@ -205,7 +203,7 @@ class KeyTable:
         if self.awaits_parents:
             yield AWAITS_PARENTS
         for chunk in chunks:
-            keys = chunk.to_message(with_checksums=self.stores_checksums)
+            keys = chunk.to_message()
             yield cursor_pb2.ProducerTableChunk(idempotency_keys=keys).SerializeToString()
 
 

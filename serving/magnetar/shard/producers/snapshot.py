@@ -123,7 +123,6 @@ def restore_keys(keys: KeyTable | None, data: bytes, shard_id: int, covered_offs
     if keys is None:
         keys = KeyTable(shard_id)
     keys.awaits_parents |= stored.awaits_idempotency_keys
-    keys.stores_checksums |= bool(stored.idempotency_keys.checksums)
     try:
         chunk = KeyChunk.from_message(stored.idempotency_keys)
     except ValueError as error:

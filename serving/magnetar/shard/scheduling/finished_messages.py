@@ -26,11 +26,10 @@ SPARSE_BYTES_MIN = 1 << 30
 
 
 class FinishedMessages:
-    """The `Removable` messages of one shard. `is_enabled` returns whether the feature level allows a removal."""
+    """The `Removable` messages of one shard."""
 
-    def __init__(self, cursors: Callable[[], Mapping[str, Cursor]], is_enabled: Callable[[], bool]) -> None:
+    def __init__(self, cursors: Callable[[], Mapping[str, Cursor]]) -> None:
         self._cursors = cursors
-        self._is_enabled = is_enabled
         self._chosen = BitMap64()
         self._removed = BitMap64()
         self._removes_copies = False
@@ -41,9 +40,6 @@ class FinishedMessages:
         finished = self._finished(floor, end_offset)
         needed = end_offset - floor - len(finished)
         return needed * SPARSE < needed + len(finished - self._removed)
-
-    def blocker(self) -> str:
-        return "" if self._is_enabled() else "the feature level is too low, so run `magnetar cluster level --raise`"
 
     def choose(self, first_offset: int, end_offset: int) -> None:
         self._chosen = self._finished(first_offset, end_offset)

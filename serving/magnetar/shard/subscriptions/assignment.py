@@ -37,8 +37,7 @@ _PRIME = (1 << 61) - 1
 def longest_running(started_us: Mapping[str, int], count: int) -> Collection[str]:
     """Returns the `count` consumers that started first.
 
-    Older clients report no start time, so they all tie. Ties are broken in the same way as in `assigned`, so that these
-    consumers get the same shards as from older brokers, which ignore start times.
+    Pulsar's clients report no start time, so they all tie. Ties are broken in the same way as in `assigned`.
     """
     if len(started_us) <= count:
         return started_us.keys()

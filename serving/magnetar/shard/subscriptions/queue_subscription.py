@@ -54,8 +54,6 @@ class QueueSubscription(Subscription):
         on_returned: Called with a cause and a count when a consumer returns messages that its application had received.
 
     Attributes:
-        excuses: Whether the cluster's feature level allows excused deliveries to be stored.
-        may_spread_keys: Returns whether the level allows the keys of Kafka records to be shared out among consumers.
         former_end: The offset below which the former owner may have delivered messages, or None if it is not known.
     """
 
@@ -77,10 +75,8 @@ class QueueSubscription(Subscription):
         """The gateways that inherit the key order. They hold only offers, so they do not prevent a change of it."""
         self._record: SubscriptionRecord | None = None
         """The record with the newest stored key order, or None if no order was ever stored."""
-        self.excuses = False
         self.former_end: int | None = None
         self._count = ConsumerCount()
-        self.may_spread_keys: Callable[[], bool] = lambda: False
         self._returned = RedeliveryQueue(
             shard_log,
             name,
@@ -98,7 +94,7 @@ class QueueSubscription(Subscription):
         core: QueueDispatch
         if key_ordered:
             shard = self._log.record
-            core = KeyOrderedDispatch(self._cursor, shard.first_slot, shard.last_slot, self.may_spread_keys)
+            core = KeyOrderedDispatch(self._cursor, shard.first_slot, shard.last_slot)
         else:
             core = QueueDispatch(self._cursor)
         core.on_acked_elsewhere = self._acked_elsewhere
@@ -137,7 +133,7 @@ class QueueSubscription(Subscription):
         if port.takes_leases:
             self._core.limit_slots(consumer, 1)
         for given in nacked:
-            delay_us = min(given.delay_us, DELAY_MAX_US) if self._log.stores_returned else 0
+            delay_us = min(given.delay_us, DELAY_MAX_US)
             self._returned.add(self._core, consumer, replace(given, delay_us=delay_us))
         self._returned.end_delays()
         self._returned.watch_suspects()
@@ -210,7 +206,7 @@ class QueueSubscription(Subscription):
         """Removes a queue consumer and releases its messages. `taken` has the same meaning as in `detach`."""
         with suppress(CursorNotFound, LogReleased):
             if taken is None:
-                self._returned.add_lost(self._core, consumer, excuses=self.excuses)
+                self._returned.add_lost(self._core, consumer)
             else:
                 self._returned.add(self._core, consumer, NackedMessages(taken), ReturnCause.CLOSE)
         self._core.detach(consumer)
@@ -272,11 +268,6 @@ class QueueSubscription(Subscription):
                 raise invalid_argument(f"a range of offsets must end after it starts (start=`{start}` end=`{end}`)")
         if given.delay_us > DELAY_MAX_US:
             raise invalid_argument(f"messages can be delayed by at most 24 hours (delay_us=`{given.delay_us}`)")
-        if given.delay_us and not self._log.stores_returned:
-            raise invalid_argument(
-                "messages cannot be delayed at the cluster's current feature level: raise it with `magnetar cluster "
-                "level --raise`"
-            )
         if positions is not None and positions < self.positions:
             # Ignore the nack. The seek redelivers these messages, and their redelivery may already be in flight.
             given = NackedMessages(())
@@ -341,11 +332,11 @@ class QueueSubscription(Subscription):
         """Whether the subscription's record says that the queue is key-ordered."""
         return self._record is not None and self._record.is_key_ordered
 
-    def has_stored(self, key_ordered: bool, *, can_inherit: bool) -> bool:
+    def has_stored(self, key_ordered: bool) -> bool:
         """Returns whether the record already has the order that a consumer asks for."""
-        if key_ordered and can_inherit:
+        if key_ordered:
             return self._record is not None and self._record.is_key_order_protected
-        return key_ordered == self.stored_order
+        return not self.stored_order
 
     def check_order(self, key_ordered: bool) -> None:
         """Raises RpcError(CONSUMER_BUSY) if attached consumers depend on the other order."""
@@ -360,7 +351,6 @@ class QueueSubscription(Subscription):
         return len(self._ports) > len(self._adaptable)
 
     def _inherited_order(self) -> bool:
-        # Consumers that attached before the feature level was raised have not stored their order.
         return self._keeps_order if self._is_order_in_use or self._record is None else self.stored_order
 
     @property

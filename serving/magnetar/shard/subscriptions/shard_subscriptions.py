@@ -306,24 +306,22 @@ class SubscribedShard:
         record = self._filter_records.get(name)
         return known if not where or (record is not None and record.admits(where)) else None
 
-    async def store_key_order(self, queue: QueueSubscription, key_ordered: bool, *, can_inherit: bool) -> None:
+    async def store_key_order(self, queue: QueueSubscription, key_ordered: bool) -> None:
         """Stores the order that an attaching consumer asks for, so that later consumers inherit it.
 
         Raises RpcError(CONSUMER_BUSY or SUBSCRIPTION_NOT_FOUND) or MetadataUnavailable.
         """
-        if queue.has_stored(key_ordered, can_inherit=can_inherit):
+        if queue.has_stored(key_ordered):
             return
         if not key_ordered:
             # The former owner's consumers may be about to reconnect, and they depend on the order.
             await asyncio.sleep(self.grace_ends_at - asyncio.get_running_loop().time())
         async with self._subscription_changes:
-            if not queue.has_stored(key_ordered, can_inherit=can_inherit):
+            if not queue.has_stored(key_ordered):
                 queue.check_order(key_ordered)
                 records = self._topics.subscriptions
                 queue.record_changed(
-                    await records.set_key_order(
-                        self.topic, queue.name, queue.subscription_id, key_ordered, can_inherit=can_inherit
-                    )
+                    await records.set_key_order(self.topic, queue.name, queue.subscription_id, key_ordered)
                 )
 
     async def _open_subscription(self, record: SubscriptionRecord, began_us: int) -> Subscription:

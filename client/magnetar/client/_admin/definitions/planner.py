@@ -245,7 +245,7 @@ class Planner:
         """Plans the call that changes a subscription's limits. The plan may create the subscription first."""
         place = f"{entry_name('topics', topic)}.subscriptions.{name}"
         step = Step(Stage.SUBSCRIPTION_LIMITS, place, "subscriptions.limit", (topic, name), limit_keywords(limits))
-        with suppress(TopicNotFound, SubscriptionNotFound):  # The values and the feature level are checked before that.
+        with suppress(TopicNotFound, SubscriptionNotFound):  # The values are checked before that.
             await call(self._admin, step, dry_run=True)
         shards = self._planned_shards.get(topic) or (open_shards(found) if found else 1)
         if step.keywords.get("concurrency", shards) < shards:

@@ -10,16 +10,12 @@ from typing import NamedTuple
 
 from magnetar.client._core.names import full_topic
 from magnetar.client._transport.admin_calls import AdminCalls
-from magnetar.client._transport.features import check_feature
 from magnetar.client.errors import InvalidArgument, MagnetarError
 from magnetar.v1 import undo_pb2 as pb
 from magnetar.v1.archive_pb2 import ArchiveReport
 
 ERASURE_POLL_S = 0.5
 UNDO_TIME_S = 5.0
-RESTORED_TOPICS = "restored-topics"
-"""The feature without which a broker would ignore `subscription` and `hide_from_patterns`."""
-MERGED_RESTORES = "merged-restores"
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MICROSECOND = timedelta(microseconds=1)
 
@@ -70,7 +66,6 @@ class UndoPoint(NamedTuple):
     """What a destructive command needs in order to say how it is undone. See DescribeUndoResponse."""
 
     at: datetime
-    restores_parts: bool
     kept_bytes_max: int
     merges: bool = False
 
@@ -167,17 +162,8 @@ class UndoCalls(AdminCalls):
             last_positions=last_positions,
             merge=merge,
         )
-        await self._check_features(request)
-        return _restored(await self._poll_restore(request, on_progress, on_wait))
-
-    async def _check_features(self, request: pb.RestoreTopicAtRequest) -> None:
-        """An older broker would ignore the options that it does not know."""
         self._lifetime.check()
-        has_scope = request.subscription or request.only or request.former_filter
-        if has_scope or request.hide_from_patterns or request.last_positions:
-            await check_feature(self._brokers(), RESTORED_TOPICS, "only whole, visible topics can be restored")
-        if request.merge:
-            await check_feature(self._brokers(), MERGED_RESTORES, "a topic can only be restored if its name is free")
+        return _restored(await self._poll_restore(request, on_progress, on_wait))
 
     async def _poll_restore(
         self,
@@ -225,7 +211,7 @@ class UndoCalls(AdminCalls):
         request = pb.DescribeUndoRequest(topic=None if topic is None else full_topic(topic))
         found = await self._ask("DescribeUndo", request, pb.DescribeUndoResponse)
         at = _EPOCH + found.at_us * _MICROSECOND
-        return UndoPoint(at, found.restores_parts, found.kept_bytes_max, found.merges) if found.at_us else None
+        return UndoPoint(at, found.kept_bytes_max, found.merges) if found.at_us else None
 
     async def erase(
         self,
@@ -249,7 +235,7 @@ class UndoCalls(AdminCalls):
             The state of the erasure. Check `complete` and `copies`.
 
         Raises:
-            OrderRefused: The topic is replicated, or the cluster's feature level is too low.
+            OrderRefused: The topic is replicated.
         """
         name = full_topic(topic)
         begun = await self._call("EraseTopic", pb.EraseTopicRequest(topic=name, dry_run=dry_run), pb.EraseTopicResponse)
@@ -307,7 +293,7 @@ def _restored(found: ArchiveReport) -> RestoredTopic:
 
 
 async def undo_point_if_known(topics: UndoCalls, topic: str | None) -> UndoPoint | None:
-    """Like `undo_time`, but never fails. A change may work on an older broker, or while the metadata store is down."""
+    """Like `undo_time`, but never fails. A change may work while the metadata store is down."""
     with suppress(MagnetarError, TimeoutError):
         async with asyncio.timeout(UNDO_TIME_S):
             return await topics._undo_point(topic)
@@ -315,13 +301,13 @@ async def undo_point_if_known(topics: UndoCalls, topic: str | None) -> UndoPoint
 
 
 async def describe_former_shards(topics: UndoCalls, topic: str, shards: Iterable[int]) -> pb.DescribeUndoResponse:
-    """Asks what became of shards that a deleted topic had. The response of an older broker says nothing about them."""
+    """Asks what became of shards that a deleted topic had."""
     request = pb.DescribeUndoRequest(topic=full_topic(topic), former_shards=shards)
     return await topics._ask("DescribeUndo", request, pb.DescribeUndoResponse)
 
 
 async def connected_producers(topics: UndoCalls, topic: str) -> tuple[int, list[str]]:
-    """Returns the number of a topic's connected producers and the names of some. An older broker reports none."""
+    """Returns the number of a topic's connected producers and the names of some."""
     request = pb.DescribeUndoRequest(topic=full_topic(topic), producers=True)
     found = await topics._ask("DescribeUndo", request, pb.DescribeUndoResponse)
     return found.producers, list(found.producer_names)

@@ -6,7 +6,7 @@ Such a topic has only new shards, in which the pipeline has no position.
   the deleted topic as missing, and keeps its former positions for a restore.
 - A restored topic names its former shards, whose positions it takes over. It can have those of several topics (see
   `_state/progress.py`). Its subscription delivers the rows of open windows again, so windows continue.
-- Below feature level 12, a restored topic names no shards. Its messages keep their offsets and publish times, so the
+- A topic that an older version restored names no shards. Its messages keep their offsets and publish times, so the
   last processed message of each former shard identifies the new shard. If that message is gone, so are the earlier
   ones, and no row can be repeated.
 """
@@ -105,7 +105,7 @@ class ReplacedTopics:
         return None
 
     async def _fate(self, topic: str) -> DescribeUndoResponse:
-        with suppress(InvalidArgument, OrderRefused, TopicNotFound):  # An older broker does not know the question.
+        with suppress(InvalidArgument, OrderRefused, TopicNotFound):
             return await describe_former_shards(self._client.admin.topics, topic, progress_in(self._state, topic))
         return DescribeUndoResponse()
 
@@ -190,7 +190,7 @@ def _undo_text(topic: str, fate: DescribeUndoResponse) -> str:
     if not fate.deleted:
         return ""
     time = from_microseconds(fate.deleted[0].at_us).isoformat().replace("+00:00", "Z")
-    command = f"magnetar topics restore {topic} --at {time}{' --last-positions' * fate.restores_parts}"
+    command = f"magnetar topics restore {topic} --at {time} --last-positions"
     if fate.merges:
         return f": to undo the deletion, run `{command} --merge`"
     return f": to undo the deletion, run `{command}` while no topic has the name"

@@ -1,6 +1,6 @@
 """Admin handlers that pause a subscription, resume it, and limit its rate and concurrency."""
 
-from collections.abc import Callable, Container
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 
@@ -11,7 +11,6 @@ from magnetar.broker.stats.shard_owners import CHANGES_OWNER, ShardOwners
 from magnetar.catalog.errors import checked_name, operation_refused, subscription_not_found, topic_name
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.metadata.model.controls import controls_to_message
-from magnetar.metadata.model.levels import SUBSCRIPTION_CONTROLS
 from magnetar.metadata.model.records import ShardState, SubscriptionRecord, SubscriptionType
 from magnetar.node.authorization import Rule
 from magnetar.node.declarations import Changes, rpc
@@ -29,24 +28,18 @@ Change = Callable[[SubscriptionRecord], SubscriptionRecord]
 
 
 class ControlAdmin:
-    """Stores the controls in the subscription's record, which the owners of all shards follow.
-
-    Args:
-        features: The features that the cluster's level allows.
-    """
+    """Stores the controls in the subscription's record, which the owners of all shards follow."""
 
     def __init__(
         self,
         topics: TopicCatalog,
         owners: ShardOwners,
         groups: GroupReports,
-        features: Container[str],
         now_us: Callable[[], int],
     ) -> None:
         self._topics = topics
         self._owners = owners
         self._groups = groups
-        self._features = features
         self._now_us = now_us
 
     @rpc("PauseSubscription", needs=Rule.CONSUME, changes=Changes.AUDITED)
@@ -101,11 +94,6 @@ class ControlAdmin:
     async def _record(self, topic: str, name: str) -> SubscriptionRecord:
         """Returns a subscription that may have controls. Raises RpcError."""
         topic = topic_name(topic)
-        if SUBSCRIPTION_CONTROLS not in self._features:
-            raise operation_refused(
-                "subscriptions cannot be paused or limited at the cluster's current feature level: raise the level "
-                "with `magnetar cluster level --raise`, after which the cluster cannot be downgraded"
-            )
         await self._topics.get(topic)
         await self._topics.subscriptions.check_free(topic)
         record = await self._topics.subscriptions.current(topic, name) if is_name(name) else None

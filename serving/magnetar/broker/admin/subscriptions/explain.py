@@ -102,8 +102,9 @@ class ExplainAdmin:
         responses = await bounded_map(self._owners.describe, requests)
         blockers = [
             blocker
-            for shard_id, response in zip(shards, responses, strict=True)
-            for blocker in (() if response is None else _reported(shard_id, response.subscriptions[0]))
+            for response in responses
+            if response is not None
+            for blocker in map(decode_blocker, response.subscriptions[0].causes)
         ]
         return explain(schedule, name, [one for one in blockers if one.reason == WaitReason.SCHEDULED.value])
 
@@ -156,8 +157,8 @@ def _of_subscription(
         shard_id: response.subscriptions[number] for shard_id, response in responses.items() if response is not None
     }
     blockers = list(_without_owner(responses))
-    for shard_id, described in known.items():
-        blockers += _reported(shard_id, described)
+    for described in known.values():
+        blockers += map(decode_blocker, described.causes)
     cursors = [cursor for described in known.values() for cursor in described.shards]
     is_idle = not any(cursor.backlog_messages for cursor in cursors)
     blockers += _compacted(responses, None if is_idle else {cursor.shard_id: cursor.floor for cursor in cursors})
@@ -178,14 +179,6 @@ def _backlogs(number: int, responses: Responses) -> dict[int, int]:
     """Returns the backlog of the subscription with this index in each shard that has counted it."""
     known = (response.subscriptions[number] for response in responses.values() if response is not None)
     return {cursor.shard_id: cursor.backlog_messages for described in known for cursor in described.shards}
-
-
-def _reported(shard_id: int, described: pb.SubscriptionDescription) -> Iterator[Blocker]:
-    """Yields the blockers that an owner reported. A broker of an older version reports only text."""
-    if described.causes:
-        yield from map(decode_blocker, described.causes)
-    else:
-        yield from (Blocker("other", shard_id, detail=words) for words in described.waiting_for)
 
 
 def _compacted(responses: Responses, floors: Mapping[int, int] | None = None) -> Iterator[Blocker]:

@@ -1,20 +1,19 @@
 """Administration of subscriptions: create, list, describe, seek, replace the filter and delete."""
 
 import secrets
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Sequence
 from copy import copy
 from functools import partial
 
 from magnetar.broker.stats.describe import cursor_at
 from magnetar.broker.stats.group_reports import GroupReports
 from magnetar.broker.stats.shard_owners import CHANGES_OWNER, ShardOwners
-from magnetar.catalog.errors import RETRY_AFTER_MS, checked_name, operation_refused, topic_name
+from magnetar.catalog.errors import RETRY_AFTER_MS, checked_name, topic_name
 from magnetar.catalog.layout import shard_of
 from magnetar.catalog.subscription_records import requested_filter
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.metadata.model.codec import start_position_from_message
 from magnetar.metadata.model.controls import controls_to_message
-from magnetar.metadata.model.levels import ELASTIC, FILTER_CHANGES, GEO
 from magnetar.metadata.model.records import AtOffset, ShardState, StartPosition, SubscriptionRecord, SubscriptionType
 from magnetar.node.authorization import Rule
 from magnetar.node.declarations import Changes, rpc
@@ -27,7 +26,7 @@ from magnetar.wire.filters import filter_to_messages
 from magnetar.wire.names import is_name
 
 MARK_BYTES = 16
-"""Length of the mark (a unique request ID) that the broker generates if an older client sends none."""
+"""Length of the mark (a unique request ID) that the broker generates if the request has none."""
 
 MARK_BYTES_MAX = 64
 
@@ -39,24 +38,18 @@ _PAUSED = "the subscription is paused"
 
 
 class SubscriptionAdmin:
-    """Handles admin requests for subscriptions.
-
-    Args:
-        features: The features that the cluster's level allows.
-    """
+    """Handles admin requests for subscriptions."""
 
     def __init__(
         self,
         topics: TopicCatalog,
         owners: ShardOwners,
         groups: GroupReports,
-        features: Container[str],
         now_us: Callable[[], int],
     ) -> None:
         self._topics = topics
         self._owners = owners
         self._groups = groups
-        self._features = features
         self._now_us = now_us
 
     @rpc("CreateSubscription", needs=Rule.CONSUME, changes=Changes.AUDITED)
@@ -69,10 +62,9 @@ class SubscriptionAdmin:
                 "those positions, then seek"
             )
         start = start_position_from_message(request.start)
-        is_local = request.local and GEO in self._features
-        where = requested_filter(request.where, self._features)
+        where = requested_filter(request.where)
         await self._topics.subscriptions.create(
-            topic, name, kind, start, _checked_mark(request.mark), is_local=is_local, where=where
+            topic, name, kind, start, _checked_mark(request.mark), is_local=request.local, where=where
         )
         # Wait until every shard has a cursor for the subscription, and so retains its messages. The shards' owners
         # would also learn of the subscription from their watches, but possibly only after this response.
@@ -82,12 +74,7 @@ class SubscriptionAdmin:
     @rpc("SetFilter", needs=Rule.CONSUME, changes=Changes.AUDITED)
     async def set_filter(self, request: pb.SetFilterRequest, _context: Context) -> pb.SetFilterResponse:
         topic, name = topic_name(request.topic), checked_name("subscription", request.subscription)
-        if FILTER_CHANGES not in self._features:
-            raise operation_refused(
-                "filters cannot be replaced at the cluster's current feature level: raise the level with `magnetar "
-                "cluster level --raise`, after which the cluster cannot be downgraded"
-            )
-        where = requested_filter(request.where, self._features)
+        where = requested_filter(request.where)
         await self._topics.get(topic)
         before = await self._topics.subscriptions.set_filter(
             topic, name, where, allow_drop=request.allow_drop, dry_run=request.dry_run
@@ -179,7 +166,7 @@ class SubscriptionAdmin:
                 f"(topic=`{topic}` shard=`{request.shard_id}`)"
             )
         is_whole = not request.shard_id and not isinstance(position, AtOffset)
-        if is_whole and (layout.layout_epoch > 1 or ELASTIC in self._features):
+        if is_whole:
             mark = mark or secrets.token_bytes(MARK_BYTES)
             return await self._seek_whole(topic, name, position, mark)
         if request.passed_on:

@@ -63,7 +63,7 @@ class Enabling:
             warnings = await self._definitions.policies.warnings(namespace, peer)
             warnings += await self._definitions.topics.id_warnings(namespace, peer)
         response = pb.EnableGeoResponse(topics=len(topics), warnings=warnings)
-        if request.merge and (record.is_failover or not self._parts.keeps_identity()):
+        if request.merge and record.is_failover:
             record = replace(record, merges=True)  # Otherwise the links compare the keys (`links/merged_keys.py`).
         if not request.dry_run:
             await self._store(stored, record, found)

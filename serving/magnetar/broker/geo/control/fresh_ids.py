@@ -29,11 +29,11 @@ MARK_BYTES = 16
 async def ensure_fresh_ids(parts: ControlParts, namespace: str, *, dry_run: bool) -> list[str]:
     """Replaces the open shards that could repeat an id. Returns a warning if some topics keep theirs."""
     found = parts.topics.beginning_with(f"{namespace}/")
-    left = {one.topic: one async for one, _ in found if one.geo.is_linked and not one.is_hidden and _unsafe(parts, one)}
+    left = {one.topic: one async for one, _ in found if one.geo.is_linked and not one.is_hidden and _unsafe(one)}
 
     async def replace_all(topic: TopicRecord) -> None:
         with suppress(RpcError):
-            for shard_id in () if dry_run else _unsafe(parts, topic):
+            for shard_id in () if dry_run else _unsafe(topic):
                 await _replace(parts, topic.topic, shard_id)
             del left[topic.topic]
 
@@ -49,11 +49,11 @@ async def ensure_fresh_ids(parts: ControlParts, namespace: str, *, dry_run: bool
     ]
 
 
-def _unsafe(parts: ControlParts, topic: TopicRecord) -> list[int]:
+def _unsafe(topic: TopicRecord) -> list[int]:
     """Returns the open shards whose next offsets may be part of ids that were issued already."""
     if topic.geo.is_diverged:
         return list(open_shards(topic))
-    if topic.purpose is TopicPurpose.SCHEDULE and parts.keeps_identity():
+    if topic.purpose is TopicPurpose.SCHEDULE:
         return [shard_id for shard_id in open_shards(topic) if shard_id < PLAIN_IDS_END]
     return []
 

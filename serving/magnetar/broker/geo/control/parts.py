@@ -38,7 +38,6 @@ class ControlParts:
     senders: Senders
     subscriptions: ReplicatedSubscriptions
     tasks: Supervisor
-    keeps_identity: Callable[[], bool]
     finish_deletion: Callable[[str], Awaitable[None]]
     reshard: Reshard
     now_us: Callable[[], int]

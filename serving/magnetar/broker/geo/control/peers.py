@@ -9,10 +9,8 @@ from magnetar.broker.geo.control.schema_ids import chosen_residue, id_conflict
 from magnetar.catalog.errors import checked_name, operation_refused, too_many_changes
 from magnetar.catalog.topic_cache import CAS_ATTEMPTS
 from magnetar.catalog.updates import RecordUpdater
-from magnetar.metadata.cluster.feature_level import feature_blocker
 from magnetar.metadata.model.geo_codec import decode_peer, encode_peer, peer_to_message
 from magnetar.metadata.model.geo_records import GeoPeer
-from magnetar.metadata.model.levels import GEO, LARGE_MESSAGES
 from magnetar.metadata.store import Delete, unchanged
 from magnetar.node.authorization import Rule
 from magnetar.node.declarations import Changes, rpc
@@ -38,9 +36,8 @@ class PeerAdmin:
         known = next((one for one in await self._records.read_peers() if one.instance == request.instance), None)
         return geo_pb2.GreetPeerResponse(
             instance=await self._records.instance(),
-            obstacle=await feature_blocker(parts.store, parts.keyspace, GEO),
             max_message_bytes=parts.settings.max_message_bytes,
-            takes_large_messages=not await feature_blocker(parts.store, parts.keyspace, LARGE_MESSAGES),
+            takes_large_messages=True,
             knows_caller=known is not None,
             without_schemas=known is not None and known.without_schemas,
             schema_residue=await schemas.residue(),
@@ -52,8 +49,6 @@ class PeerAdmin:
     async def greeting_of(self, name: str, connection: PeerConnection) -> geo_pb2.GreetPeerResponse:
         """Returns a peer's description. Raises RpcError unless the two clusters can replicate to each other."""
         parts, instance = self._parts, await self._records.instance()
-        if blocker := await feature_blocker(parts.store, parts.keyspace, GEO):
-            raise operation_refused(f"geo-replication cannot be used yet: {blocker}")
         try:
             request = geo_pb2.GreetPeerRequest(instance=instance)
             greeting = await connection.call("GreetPeer", request, geo_pb2.GreetPeerResponse)

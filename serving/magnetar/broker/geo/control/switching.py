@@ -134,8 +134,7 @@ class Switching:
             return _not_begun(request, record, keys)
         if not is_inspectable and (names := [one.topic for one in compacted]):
             warnings.append(
-                f"it was not checked that {record.peer} has all keys of {shown(names)}: that needs feature level 8 "
-                "in both clusters"
+                f"it was not checked that {record.peer} has all keys of {shown(names)}: raise its feature level"
             )
 
         def draining(current: GeoNamespace | None) -> GeoNamespace:
@@ -151,7 +150,7 @@ class Switching:
         return pb.SwitchPrimaryResponse(record=namespace_to_message(begun), warnings=warnings)
 
     async def _check(self, record: GeoNamespace) -> tuple[list[str], bool]:
-        """Returns warnings, and whether both copies can be inspected.
+        """Returns warnings, and whether the standby can be inspected.
 
         Raises RpcError if the switch could not finish soon, or would skip messages.
         """
@@ -180,7 +179,7 @@ class Switching:
         peer = await self._parts.connections.peer_of(record)
         warnings += await self._definitions.topics.id_warnings(namespace, peer)
         warnings = [*await self._definitions.policies.warnings(namespace, peer), *warnings]
-        return warnings, standby.is_inspectable and self._parts.keeps_identity()
+        return warnings, standby.is_inspectable
 
     async def _why_not_ready(self, namespace: str, step: pb.DrainStep) -> str:
         topics = await self._replicated(namespace)
@@ -205,7 +204,7 @@ class Switching:
             problem=await self._why_not_ready(namespace, step),
             enforces_access=self._parts.access.is_enforced,
             permissions=self._permissions(namespace),
-            is_inspectable=self._parts.keeps_identity(),
+            is_inspectable=True,
         )
 
     def _permissions(self, namespace: str) -> list[str]:
@@ -302,7 +301,7 @@ class Switching:
             or why_unpaired(topics)
             or ("" if caught_up.issuperset(shards_of(topics)) else "new shards are being created")
         )
-        if not progress.waits_for and standby.is_inspectable and self._parts.keeps_identity():
+        if not progress.waits_for and standby.is_inspectable:
             progress.waits_for = "the keys of the compacted topics are being compared"
             keys = await self._keys.check(record, _compacted(topics))
             if not keys.pending:

@@ -24,10 +24,8 @@ from magnetar.catalog.partitions import missing_shards
 from magnetar.catalog.policy import policy_of
 from magnetar.catalog.topic_cache import CAS_ATTEMPTS, StoredTopic
 from magnetar.metadata import listing
-from magnetar.metadata.cluster.feature_level import read_level
 from magnetar.metadata.model.codec import DamagedRecord, decode_policy, decode_topic, encode_policy, encode_topic
 from magnetar.metadata.model.geo_records import GeoNamespace, GeoPeer
-from magnetar.metadata.model.levels import FEATURE_LEVELS, REPLICATION_FACTORS
 from magnetar.metadata.model.records import LinkState, Policy, Scaling, ShardState, TopicPurpose, TopicRecord
 from magnetar.metadata.store import Delete, Operation, Put, unchanged
 from magnetar.node.authorization import Rule
@@ -194,8 +192,7 @@ class TopicSync:
         """Stores a topic's record together with its link's subscription. Returns None if the record has changed."""
         if after == before.record:
             return before
-        if self._parts.keeps_identity():
-            after = topics.with_hold(before.record, after, stored.record, self._parts.now_us())
+        after = topics.with_hold(before.record, after, stored.record, self._parts.now_us())
         keyspace, operations = self._parts.keyspace, list[Operation]()
         if after.geo.state in (LinkState.WAITING, LinkState.PAIRED) and not after.geo.is_linked:
             after, link = await self._topics.with_new_link(after)
@@ -252,10 +249,6 @@ class TopicSync:
     ) -> tuple[SharedState, dict[str, Definition], str]:
         response = await call_peer(self._parts, peer, request, pb.ListDefinitionsResponse, timeout_s=LONG_CALL_S)
         found = [definition_from_message(one, request.namespace) for one in response.topics]
-        if any(one.record.replication_factor for one in found) and (
-            await read_level(self._parts.store, self._parts.keyspace) < FEATURE_LEVELS[REPLICATION_FACTORS]
-        ):
-            found = [replace(one, record=replace(one.record, replication_factor=0)) for one in found]
         return state_from_message(response.state), {one.record.topic: one for one in found}, response.next_after
 
     @rpc("ListDefinitions", needs=Rule.REPLICATE, changes=Changes.NOTHING)

@@ -1,6 +1,6 @@
 """Handles the calls with which the peer copies messages to this cluster."""
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
 
 from magnetar.broker.compaction.key_listing import KeyListing
@@ -38,10 +38,7 @@ class Receiver:
     because its positions would make the new topic skip all earlier messages.
     """
 
-    def __init__(
-        self, topics: TopicCatalog, owners: ShardOwners, callers: PeerCallers, keeps_identity: Callable[[], bool]
-    ) -> None:
-        self._keeps_identity = keeps_identity
+    def __init__(self, topics: TopicCatalog, owners: ShardOwners, callers: PeerCallers) -> None:
         self._topics = topics
         self._owners = owners
         self._callers = callers
@@ -72,7 +69,7 @@ class Receiver:
         if record.geo.archived_us:
             # The peer returns the archive's copies from other origins, for which this topic has no frontiers.
             pieces = [piece for piece in pieces if piece.source.origin == request.origin]
-        if 0 < request.source_shard_id < 1 << SHARD_ID_BITS and self._keeps_identity():
+        if 0 < request.source_shard_id < 1 << SHARD_ID_BITS:
             periodic = set(request.periodic_positions)
             pieces = list(identity.identified(pieces, record, request.origin, request.source_shard_id, periodic))
         known_end = _known_end(pieces, request.origin, shard.producers.frontiers)
@@ -109,7 +106,7 @@ class Receiver:
     ) -> bool:
         """Stores the pieces, and returns whether the shard has all of them."""
         is_merge = namespace.is_primary and not (namespace.is_failover or namespace.merges)
-        if is_merge and record.policy.keeping.compacts and self._keeps_identity():
+        if is_merge and record.policy.keeping.compacts:
             new = shard.incoming.plan(pieces, shard.producers.frontiers).new
             if new and await self._merged_keys.check(record, shard, new):
                 is_complete = await shard.store_pieces(pieces, lambda: None)

@@ -12,7 +12,6 @@ from magnetar.catalog.errors import topic_being_merged
 from magnetar.catalog.shard_history import shard_ids
 from magnetar.ledger.transport.copy_rpc import CopyUnavailable
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
-from magnetar.metadata.model.levels import MERGED_RESTORES, RESTORED_TOPICS
 from magnetar.metadata.model.undo import Fate
 from magnetar.node.rpc import RpcError
 from magnetar.v1 import undo_pb2 as pb
@@ -25,10 +24,7 @@ DELETED_MAX = 8
 async def describe_former_shards(parts: UndoParts, topic: str, shards: Set[int]) -> pb.DescribeUndoResponse:
     """A deleted topic is left out if its history cannot be read. Raises RpcError or MetadataError."""
     common = parts.common
-    response = pb.DescribeUndoResponse(
-        restores_parts=await common.has_feature(RESTORED_TOPICS),
-        merges=can_merge(topic) and await common.has_feature(MERGED_RESTORES),
-    )
+    response = pb.DescribeUndoResponse(restores_parts=True, merges=can_merge(topic))
     if (stored := await common.topics.find(topic)) is not None:
         if stored.record.restoring:
             raise topic_being_merged(topic)
