@@ -37,6 +37,6 @@ def test_the_guides_together_stay_short() -> None:
     assert words <= ALL_GUIDES_WORDS_MAX, "move exact rules to the reference, or remove what another page already says"
 
 
-def test_only_the_upgrade_pages_name_feature_levels() -> None:
-    named = {name for name, text in TEXTS.items() if re.search(r"\blevel(\]\(\S+\))?\s+\d\b", text)}
-    assert named <= {"operations/upgrade.md", "reference/upgrade-notes.md"}
+def test_only_the_upgrade_notes_name_old_feature_levels() -> None:
+    named = {name for name, text in TEXTS.items() if re.search(r"\blevel(\]\(\S+\))?\s+(\d|10|11)\b", text)}
+    assert named <= {"reference/upgrade-notes.md"}

@@ -85,7 +85,7 @@ spec:
   {{- include "magnetar.ipFamilies" . }}
   selector:
     {{- include "magnetar.selector" $part | nindent 4 }}
-  # Affinity keeps named producers open. Below feature level 8, `nack` and `extend` over HTTP depend on it.
+  # Affinity keeps named producers open.
   sessionAffinity: ClientIP
   ports:
     - {name: http, port: 7630}
