@@ -1,7 +1,7 @@
 """Topics, subscriptions and producers in the metadata store."""
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from dataclasses import replace
 from itertools import count
 
@@ -52,10 +52,6 @@ async def topics(store: FaultyStore) -> AsyncIterator[TopicCatalog]:
 
 def make(store: MetadataStore) -> TopicCatalog:
     return TopicCatalog(store, KEYSPACE, IdBlocks(store, KEYSPACE), lambda: 1_000)
-
-
-def refused(reason: int) -> Callable[[RpcError], bool]:
-    return lambda error: error.reason == reason
 
 
 async def run_watches() -> None:

@@ -37,7 +37,7 @@ class KafkaAclAdmin:
         return pb.ListGrantsResponse(kafka_acls=acls, more=len(found) > size, last=keys[-1] if keys else "")
 
     async def change(self, acl: AclRecord, request: pb.ChangeKafkaAclRequest, context: Context) -> None:
-        """Stores or deletes an ACL. The caller must have checked the ACL ."""
+        """Stores or deletes an ACL. The caller must have checked the ACL."""
         if request.revoke and acl.is_marker:
             raise invalid_argument(
                 "the principal would get access to all groups: revoke all of its permissions instead, with "

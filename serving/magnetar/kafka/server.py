@@ -165,7 +165,7 @@ class KafkaServer(GroupHooks):
             self._offset_requests.handlers(),
             EpochEnds(readable).handlers(),
             GroupHandler(coordinator, failover, stale, broker.transactions.coordinator, cluster).handlers(),
-            IncrementalGroupHandler(broker, coordinator, failover, stale, self._topic_index).handlers(),
+            IncrementalGroupHandler(coordinator, failover, stale, self._topic_index).handlers(),
             OffsetHandler(broker, coordinator, failover, stale).handlers(),
             GroupList(coordinator, failover).handlers(),
             TransactionHandler(broker, transactions, coordinator).handlers(),

@@ -120,9 +120,9 @@ class MergeParts:
 class LogParts:
     """The dependencies that all logs of a broker share.
 
-    `newest_rules` returns a topic's
-    retention rules as the broker last saw them, or None. It has no default, because a log without it would delete
-    messages that a new policy keeps. Nor has `trusts_clock`, which permits deleting messages by their age.
+    `newest_rules` returns a topic's retention rules as the broker last saw them, or None. It has no default, because a
+    log without it would delete messages that a new policy keeps. Nor has `trusts_clock`, which permits deleting
+    messages by their age.
     """
 
     ledgers: LedgerClient

@@ -252,10 +252,6 @@ async def test_a_member_that_does_not_answer_loses_its_shard(
         assert broker.metrics.assignment_moves._value.get() == SHARDS // 2
 
 
-class OldClient(ConsumeClient):
-    features = ("elastic",)
-
-
 @pytest.mark.slow
 def test_a_blocking_member_is_told_in_its_own_thread(tmp_path: Any) -> None:
     from testing.forked_standalone import standalone

@@ -194,7 +194,7 @@ class Geo(AdminCalls):
             on_progress: Called after each step. It must not block.
 
         Raises:
-            OrderRefused: The namespace is not replicated, or the peer is unreachable .
+            OrderRefused: The namespace is not replicated, or the peer is unreachable.
         """
         # Some builds of Python lack sqlite3, which nothing else in the client needs.
         from magnetar.client._admin.geo_verify.namespace import compare_namespace

@@ -2,7 +2,7 @@
 
 A broker accepts or rejects a whole batch. A call can span several batches, and a batch can hold the messages of several
 callers. The layout therefore tells producers which messages the broker would reject. The broker still decides, because
-the rules can change at any time .
+the rules can change at any time.
 
 Pure: this module does no I/O.
 """

@@ -47,7 +47,7 @@ class MetadataSpaceTask:
 
     Args:
         quota_bytes: The quota of an etcd that does not report it, or 0 for etcd's default.
-        may_store: Returns whether  the clock is trusted.
+        may_store: Returns whether the clock is trusted.
     """
 
     def __init__(

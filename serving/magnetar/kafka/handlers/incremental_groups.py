@@ -6,7 +6,6 @@ from uuid import uuid4
 
 import structlog
 
-from magnetar.broker_api.api import BrokerApi
 from magnetar.kafka.groups.authorization import is_own_member
 from magnetar.kafka.groups.coordinator import Coordinator, GroupElsewhere
 from magnetar.kafka.groups.failover import GroupFailover
@@ -58,7 +57,6 @@ class IncrementalGroupHandler:
 
     def __init__(
         self,
-        broker: BrokerApi,
         coordinator: Coordinator,
         failover: GroupFailover,
         stale: StaleMembers,
@@ -66,7 +64,6 @@ class IncrementalGroupHandler:
     ) -> None:
         self._failover = failover
         self._stale = stale
-        self._broker = broker
         self._coordinator = coordinator
         self._topics = topics
         self._namespace = coordinator.namespace
