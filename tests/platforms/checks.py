@@ -229,7 +229,7 @@ def test_a_signal_ends_a_command_that_waits_for_input(client, topic, tmp_path, n
 
 
 @pytest.mark.skipif(sys.platform != "win32" and sys.version_info[:2] == (3, 14), reason="the server can run here")
-@pytest.mark.parametrize("command", ["standalone", "broker", "bench publish --local 3", "certs init folder"])
+@pytest.mark.parametrize("command", ["standalone", "broker", "bench publish --local 3,1", "certs init folder"])
 def test_a_command_that_needs_the_server_says_where_it_runs(command):
     result = magnetar(*command.split())
     advice = b"WSL or a container" if sys.platform == "win32" else b"need Python 3.14, because"
