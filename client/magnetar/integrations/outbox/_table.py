@@ -119,7 +119,7 @@ def create_table(database: Any) -> None:
             opened.execute(statement)
 
 
-def outbox_table(metadata: sqlalchemy.MetaData) -> sqlalchemy.Table:
+def outbox_table(metadata: "sqlalchemy.MetaData") -> "sqlalchemy.Table":
     """Declares the outbox table in SQLAlchemy's metadata, and returns it.
 
     `create_all` and Alembic's migrations then create the table. Without this call, Alembic generates a migration that

@@ -20,7 +20,7 @@ def run_pipeline(
     *,
     close_windows: bool = False,
     rebuild: Sequence[str] = (),
-    client: sync.Client | SharedClient | None = None,
+    client: "sync.Client | SharedClient | None" = None,
 ) -> int:
     """Processes the stored rows and returns, as `magnetar run --no-wait` does. Notices go to standard error.
 

@@ -36,7 +36,7 @@ REGISTRATIONS_MAX = 4
 
 
 def write_table(
-    topic: str, table: Any, *, key: str | None = None, client: sync.Client | SharedClient | None = None
+    topic: str, table: Any, *, key: str | None = None, client: "sync.Client | SharedClient | None" = None
 ) -> int:
     """Publishes each row of a table as a message, so that `read_table` returns an equal table.
 
