@@ -9,8 +9,10 @@ LOWEST_VENV := .venv-lowest
 NEWEST_PYTHON := 3.15
 # The tests start hundreds of processes. Without cached bytecode, each process would compile all modules.
 unexport PYTHONDONTWRITEBYTECODE
+# With REPORTS=folder, each run of pytest writes the result and the duration of every test to a file there.
+JUNIT = $(if $(REPORTS),--junitxml='$(REPORTS)'/$@-$$$$.xml)
 # Use more workers than there are cores (two), because many tests wait for processes and timeouts.
-PYTEST := $(BIN)/python -m pytest -n 4 --dist worksteal --durations 10
+PYTEST = $(BIN)/python -m pytest -n 4 --dist worksteal --durations 10 $(JUNIT)
 PROTO_FILES := $(wildcard proto/magnetar/v1/*.proto proto/magnetar/api/v1/*.proto proto/magnetar/etcd/*.proto proto/magnetar/wire/pulsar/*.proto)
 
 .DEFAULT_GOAL := help
@@ -44,6 +46,10 @@ test-integration: $(VENV)/.dev etcd ## Run the tests that are slow or start serv
 test-system: $(VENV)/.dev etcd helm minio postgresql ## Run the tests that need root or other programs
 	$(PYTEST) --tier system -m "not long"
 
+# In one run, the workers collect the tests only once, and are idle only at the very end.
+test-integration-and-system: $(VENV)/.dev etcd helm minio postgresql
+	$(PYTEST) --tier integration --tier system -m "not long"
+
 # With SELECT, which has options for pytest, the release check leaves out the tests that another check runs.
 test-all: $(VENV)/.dev etcd helm minio postgresql ## Run all three tiers of tests, with their long variations
 	$(PYTEST) $(SELECT)
@@ -75,7 +81,7 @@ test-lowest: $(LOWEST_VENV)/.ready ## Test with the lowest version of each libra
 		broker/with_clients/test_periodic.py broker/with_clients/test_tracing.py end_to_end/test_taskiq.py gateway/test_http.py gateway/test_grpc.py))
 
 cluster-test: $(VENV)/.dev etcd ## Test real processes with kills, partitions and full disks; ONLY=tests
-	$(BIN)/python -m pytest -s --durations 20 $(or $(ONLY),tests/cluster) $(SELECT)
+	$(BIN)/python -m pytest -s --durations 20 $(JUNIT) $(or $(ONLY),tests/cluster) $(SELECT)
 
 sim: $(VENV)/.dev ## Simulate clusters with faults; SEEDS=n, WITH=geo,tiers, or SEED=x to repeat one
 	$(BIN)/python tests/simulation/run.py --with '$(WITH)' $(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),100) $(if $(FIRST),--first $(FIRST)))

@@ -15,14 +15,14 @@ jobs:
   stage:
     name: ${{ matrix.stage }}
     runs-on: ubuntu-24.04
-    timeout-minutes: ${{ matrix.stage == 'full' && 300 || 40 }}
+    timeout-minutes: ${{ matrix.stage == 'full' && 300 || 60 }}
     strategy:
       fail-fast: false
       matrix:
         # Every night, and on request, `make test-full` runs the long tests as well. See also suites.yaml.
         stage: >-
           ${{ fromJSON(contains(fromJSON('["schedule", "workflow_dispatch"]'), github.event_name)
-          && '["full"]' || '["unit", "integration", "system", "timed"]') }}
+          && '["full"]' || '["unit", "integration", "timed"]') }}
     # The tests use Debian's packages, create network namespaces and mount small file systems.
     container:
       image: debian:12

@@ -131,12 +131,12 @@ def tiers_of(items: list[pytest.Item]) -> dict[pytest.Item, str]:
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--tier", choices=TIERS, help="run only the tests of this tier")
+    parser.addoption("--tier", action="append", choices=TIERS, help="run only the tests of this tier; can be repeated")
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
     is_test = collection_path.name.startswith("test_") or collection_path.is_dir()
-    return True if config.getoption("tier") == "unit" and is_test and markers_of_file(collection_path) else None
+    return True if config.getoption("tier") == ["unit"] and is_test and markers_of_file(collection_path) else None
 
 
 @pytest.hookimpl(tryfirst=True)  # Before `-m` selects by these markers.
@@ -148,10 +148,10 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             item.add_marker(marker)
         if item.nodeid.startswith(LONG):
             item.add_marker("long")
-    if tier := config.getoption("tier"):
+    if wanted := config.getoption("tier"):
         tiers = tiers_of(items)
         # The unit tier skips whole folders, so a unit test in such a folder would run in no tier.
         lost = {item.path for item in items if tiers[item] == "unit" and markers_of_file(item.path.parent)}
         assert not lost, f"these files are in no tier: {lost}"
-        config.hook.pytest_deselected(items=[item for item in items if tiers[item] != tier])
-        items[:] = [item for item in items if tiers[item] == tier]
+        config.hook.pytest_deselected(items=[item for item in items if tiers[item] not in wanted])
+        items[:] = [item for item in items if tiers[item] in wanted]
