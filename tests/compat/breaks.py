@@ -18,7 +18,6 @@ class Edit(NamedTuple):
 REMOVED: dict[str, str] = {
     "*.run(await_returned)": "Return None from a handler whose work should outlive the message",
     "*.run(await_threads)": "Make long handlers stop by themselves, or set `ack_timeout`",
-    "magnetar.integrations.outbox.Outbox(lock)": "Remove the argument",
 }
 """The upgrade step for each pattern of names in the recorded API. An argument is written `FUNCTION(ARGUMENT)`."""
 
