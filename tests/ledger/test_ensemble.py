@@ -73,11 +73,13 @@ def test_bookies_with_more_free_space_are_chosen_more_often_but_not_always() -> 
 def test_replacements_are_never_members_nor_avoided_and_prefer_unused_racks() -> None:
     registered = [registration(f"b{n}", rack=f"r{n % 3}") for n in range(7)]
     for seed in range(30):
-        spares = choose_replacements(("b0", "b1", "b2"), [1], registered, 1, random.Random(seed), avoid={"b4"})
+        spares = choose_replacements(QUORUM, ("b0", "b1", "b2"), [1], registered, 1, random.Random(seed), avoid={"b4"})
         assert spares in ({1: "b3"}, {1: "b5"}, {1: "b6"}), "all racks but r1 are used, and b4 is avoided"
-    assert choose_replacements(("b0", "b1", "b2"), [1], registered, 1, random.Random(1), avoid=set()) == {1: "b4"}
+    assert choose_replacements(QUORUM, ("b0", "b1", "b2"), [1], registered, 1, random.Random(1), avoid=set()) == {
+        1: "b4"
+    }
 
 
 def test_spares_fill_the_first_vacant_replica_slots() -> None:
-    assert choose_replacements(("b0", "gone", "lost"), [2, 1], bookies(2), 1, random.Random(1)) == {2: "b1"}
-    assert choose_replacements(("b0", "b1", "lost"), [2], bookies(2), 1, random.Random(1)) == {}
+    assert choose_replacements(QUORUM, ("b0", "gone", "lost"), [2, 1], bookies(2), 1, random.Random(1)) == {2: "b1"}
+    assert choose_replacements(QUORUM, ("b0", "b1", "lost"), [2], bookies(2), 1, random.Random(1)) == {}

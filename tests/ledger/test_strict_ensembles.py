@@ -41,7 +41,9 @@ def test_strict_ensembles_are_as_full_as_possible_and_replacements_keep_the_limi
         failed = rng.sample(range(size), rng.randint(1, size))
         living = [one for one in registered if one.bookie_id not in [members[slot] for slot in failed]]
         recorded = racks_of(registered).items()
-        spares = choose_replacements(members, failed, living, 1, rng, rack_members_max=limit, recorded_racks=recorded)
+        spares = choose_replacements(
+            quorum, members, failed, living, 1, rng, rack_members_max=limit, recorded_racks=recorded
+        )
         assert is_strict([spares.get(slot, name) for slot, name in enumerate(members)], limit)
         changed = [[*members[:s], name, *members[s + 1 :]] for s in failed for name in names if name not in members]
         assert bool(spares) == any(is_strict(one, limit) for one in changed)

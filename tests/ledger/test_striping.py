@@ -62,7 +62,7 @@ def test_neighbours_in_one_rack_are_found_although_the_ensemble_spans_all_racks(
 def test_a_replacement_avoids_the_racks_of_its_neighbours() -> None:
     ensemble, bookies = ("a0", "b0", "b1", "c0", "c1"), in_racks(2, 3, 3)
     for seed in range(10):  # Rack a has the fewest members, but only rack c differs from both neighbours.
-        assert choose_replacements(ensemble, [1], bookies, 1, random.Random(seed), write_quorum=2) == {1: "c2"}
+        assert choose_replacements(Quorum(5, 2, 2), ensemble, [1], bookies, 1, random.Random(seed)) == {1: "c2"}
 
 
 @pytest.mark.parametrize("located", [in_racks, on_hosts])

@@ -17,6 +17,7 @@ from simulation.features.ensembles import Ensembles
 from simulation.features.filters import Filters
 from simulation.features.geo import Failover, Geo, Rejoin, Restore, Switch, Transition
 from simulation.features.geo_drills import GeoDrills
+from simulation.features.hosts import Hosts
 from simulation.features.idempotency import Idempotency
 from simulation.features.kafka import Kafka
 from simulation.features.leases import Leases
@@ -47,6 +48,7 @@ FEATURES: dict[str, type[Feature]] = {
         GeoDrills,
         Balancing,
         Availability,
+        Hosts,
         detection_drills.DetectionDrills,
         races.Races,
         Shared,
@@ -93,6 +95,7 @@ MIX = {
     "geo-drills": 1,
     "balancing": 1,
     "availability": 1,
+    "hosts": 1,
 }
 """How often a seed runs each of these if no features are named."""
 PARTS = {
@@ -121,6 +124,7 @@ WORKLOADS = (
     "geo-drills",
     "balancing",
     "availability",
+    "hosts",
     "detection-drills",
     "races",
 )
@@ -139,12 +143,15 @@ EXCLUDED = {
     **dict.fromkeys(
         [
             ("cluster", name)
-            for name in ("shared", "geo-drills", "balancing", "availability", "detection-drills", "races")
+            for name in ("shared", "geo-drills", "balancing", "availability", "hosts", "detection-drills", "races")
         ],
         "this workload has a cluster of its own",
     ),
     **dict.fromkeys(
-        [("rebuild", name) for name in ("geo", "geo-drills", "races", "balancing", "availability", "detection-drills")],
+        [
+            ("rebuild", name)
+            for name in ("geo", "geo-drills", "races", "balancing", "availability", "hosts", "detection-drills")
+        ],
         "its operator does not expect a rebuild",
     ),
     **dict.fromkeys(

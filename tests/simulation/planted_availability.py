@@ -3,8 +3,8 @@
 from collections.abc import Callable
 from typing import Any
 
+from magnetar.ledger.placement.domains import Hosts
 from magnetar.ledger.transport import probe
-from magnetar.metadata.model.hosts import Hosts
 from magnetar.repair import audit, replicator
 from magnetar.repair.audit import AuditSnapshot
 from magnetar.repair.reachability import Reachability

@@ -16,7 +16,7 @@ from simulation.loop import Process
 from simulation.metadata import SimulatedMetadata
 from simulation.world import World
 
-from magnetar.ledger.placement.ensemble import loses_rack
+from magnetar.ledger.placement.domains import loses_rack
 from magnetar.ledger.transport.bookie_directory import BookieDirectory
 from magnetar.metadata.model.codec import decode_copy, decode_ledger, encode_repair
 from magnetar.metadata.model.records import CopyReason, CopyTask, RepairSettings

@@ -43,7 +43,7 @@ def test_an_unknown_bug_to_plant_is_answered_with_the_known_ones() -> None:
 
 
 @pytest.mark.parametrize(
-    "workload", ["tier-drills", "compaction-drills", "transaction-drills", "balancing", "availability"]
+    "workload", ["tier-drills", "compaction-drills", "transaction-drills", "balancing", "availability", "hosts"]
 )
 def test_seeds_of_the_other_simulations_violate_nothing(workload: str) -> None:
     result = run("--with", workload, "--seeds", "2", "--first", "1")

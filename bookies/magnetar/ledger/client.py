@@ -46,6 +46,7 @@ from magnetar.ledger.reader import ReadLimits, SlowBookies
 from magnetar.ledger.reader_task import Entry, ReaderTask
 from magnetar.ledger.recovery import RecoveryLimits
 from magnetar.ledger.recovery_task import RecoveredLedger, RecoveryTask
+from magnetar.ledger.second_host import FailedUntil
 from magnetar.ledger.transport.bookie_rpc import Bookies
 from magnetar.ledger.writer import CommitOutcome, WriterLimits
 from magnetar.ledger.writer_task import CommitChange, LedgerOwnership, WriterTask
@@ -124,6 +125,7 @@ class LedgerClient:
         self._recovery_limits = RecoveryLimits(give_up_s=self.settings.recovery_give_up_s)
         self._read_limits = ReadLimits(hedge_s=self.settings.hedge_s)
         self._slow = SlowBookies()
+        self._failed: FailedUntil = {}
         self.priority = Priority(self._metrics.background_wait.inc)
         self.traffic = TrafficReports(bookies, now_us)
         self.ensembles = CurrentEnsemblesTask(bookies, rng, self.settings.segment_bytes, self._metrics.ensembles)
@@ -167,7 +169,7 @@ class LedgerClient:
 
     def could_gain_rack(self, ledger: LedgerRecord) -> bool:
         """Returns whether a new ledger would span more racks than a fragment of this ledger does."""
-        return could_gain_rack(ledger, self._bookies.registered(), self.ensembles.core.conditions.avoided)
+        return could_gain_rack(ledger, self._bookies.registered(), self.ensembles.core.conditions.silent)
 
     def replication(self, policy: PlacementPolicy | None) -> Replication:
         """Returns how new ledgers are replicated under a topic's effective policy, or without a policy."""
@@ -273,6 +275,7 @@ class LedgerClient:
             limits=self._writer_limits,
             metrics=self._metrics,
             ensembles=self.ensembles,
+            failed=self._failed,
         )
 
     async def recover(self, record: LedgerRecord) -> RecoveredLedger:
@@ -294,6 +297,7 @@ class LedgerClient:
             rng=self._rng,
             limits=self._recovery_limits,
             writer_limits=self._writer_limits,
+            failed=self._failed,
             metrics=self._metrics,
         )
         return await recovery.run()

@@ -24,6 +24,7 @@ class ReportKind(Enum):
     MEMBER_FAILED = "a member of the ensemble failed"
     MEMBER_BACK = "a failed member of the ensemble is responding again"
     ENSEMBLE_CHANGED = "the ensemble was changed"
+    ONE_HOST = "one host confirms entries alone, because the bookies on other hosts have failed"
 
 
 class Send(NamedTuple):

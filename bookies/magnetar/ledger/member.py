@@ -124,6 +124,7 @@ class Member:
     Attributes:
         replica: The index of the slot in the ensemble.
         bit: The same index as a bit mask.
+        host: The bookie's host, or None if the writer has not seen its registration.
         outstanding: The unacknowledged chunks by sequence number, oldest first. The member's timeout is measured from
             the `since` of the oldest chunk.
         stored: The entries that the member has acknowledged, including entries that were already confirmed.
@@ -136,6 +137,7 @@ class Member:
     __slots__ = (
         "bit",
         "bookie",
+        "host",
         "outstanding",
         "outstanding_bytes",
         "outstanding_entries",
@@ -152,6 +154,7 @@ class Member:
         self.replica = replica
         self.bit = 1 << replica
         self.bookie = bookie
+        self.host: str | None = None
         self.state = MemberState.VACANT if bookie == VACANT else MemberState.LIVE
         self.outstanding: dict[int, Outstanding] = {}
         self.outstanding_bytes = 0

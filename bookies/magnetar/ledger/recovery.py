@@ -52,6 +52,7 @@ from magnetar.ledger.errors import LostReason
 from magnetar.ledger.fragments import FRAGMENTS_MAX, Unreplicated, closed, fragment_of
 from magnetar.ledger.placement.ensemble import Randomness
 from magnetar.ledger.quorum import Quorum, filled_mask, replicas_of
+from magnetar.ledger.second_host import FailedUntil
 from magnetar.ledger.transport.bookie_rpc import AddResult, EntryOutcome, LacQuery, LacResult, ReadGroup, ReadResult
 from magnetar.ledger.writer import CommitOutcome, WriterCore, WriterLimits
 from magnetar.metadata.model.records import NO_ENTRY, VACANT, BookieRegistration, LedgerRecord
@@ -153,6 +154,7 @@ class RecoveryCore:
         rng: Randomness,
         limits: RecoveryLimits | None = None,
         writer_limits: WriterLimits | None = None,
+        failed: FailedUntil | None = None,
     ) -> None:
         self.record = record
         self.limits = limits or RecoveryLimits()
@@ -171,6 +173,7 @@ class RecoveryCore:
         self._writer_limits = replace(writer_limits or WriterLimits(), fragments_max=fragments_max)
         self._registered = registered
         self._rng = rng
+        self._failed = failed
         self._writer = self._write_back_after(NO_ENTRY)
         self._witnesses = [_Witness(replica, bookie, 0) for replica, bookie in enumerate(record.fragments[-1].bookies)]
         self._filled = filled_mask(record.fragments[-1].bookies)
@@ -288,7 +291,13 @@ class RecoveryCore:
 
     def _write_back_after(self, last_confirmed: int) -> WriterCore:
         return WriterCore(
-            self.record, self._registered, self._rng, self._writer_limits, recovery=True, last_confirmed=last_confirmed
+            self.record,
+            self._registered,
+            self._rng,
+            self._writer_limits,
+            recovery=True,
+            last_confirmed=last_confirmed,
+            failed=self._failed,
         )
 
     # Reading entries and writing them back.

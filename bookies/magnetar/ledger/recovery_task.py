@@ -20,6 +20,7 @@ from magnetar.ledger.fragments import Unreplicated
 from magnetar.ledger.metrics import LedgerMetrics
 from magnetar.ledger.placement.ensemble import Randomness
 from magnetar.ledger.recovery import RecoveryCore, RecoveryLimits
+from magnetar.ledger.second_host import FailedUntil
 from magnetar.ledger.transport.bookie_rpc import AddResult, Bookies, LacResult, PendingResult, ReadResult
 from magnetar.ledger.writer import WriterLimits
 from magnetar.metadata.model.records import LedgerRecord
@@ -53,10 +54,11 @@ class RecoveryTask:
         rng: Randomness,
         limits: RecoveryLimits,
         writer_limits: WriterLimits,
+        failed: FailedUntil,
         metrics: LedgerMetrics,
     ) -> None:
         self._loop = asyncio.get_running_loop()
-        self._core = RecoveryCore(record, bookies.registered(), rng, limits, writer_limits)
+        self._core = RecoveryCore(record, bookies.registered(), rng, limits, writer_limits, failed)
         self._bookies = bookies
         self._metrics = metrics
         self._outcome: asyncio.Future[RecoveredLedger] = self._loop.create_future()

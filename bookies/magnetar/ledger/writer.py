@@ -9,7 +9,7 @@ Events are method calls, and each call returns the effects that it caused, in or
    length. No other bytes ever exist for this id; a resend carries the same bytes.
 2. `flush` sends all entries added since the last flush, in chunks, to every responsive member of the write set.
 3. `on_response` counts acks per entry and replica. Entries are confirmed strictly in order, once they have Qa
-   (ack quorum) acknowledgements.
+   (ack quorum) acknowledgements, which must come from two hosts if possible (see `second_host.py`).
 4. A failed member is replaced if there is a spare bookie, and a new fragment begins at LAC + 1. Having no spare is not
    an error: the ensemble stays the same, and the writer probes the member until it responds or a spare appears.
 5. While the outcome of an ensemble change is unknown, only acknowledgements from bookies in both the old and the new
@@ -61,8 +61,9 @@ from magnetar.ledger.member import (
     Outstanding,
     PendingEntry,
 )
-from magnetar.ledger.placement.ensemble import Preference, Randomness, choose_replacements, racks_of
+from magnetar.ledger.placement.ensemble import Preference, Randomness, choose_replacements, is_eligible, racks_of
 from magnetar.ledger.quorum import Quorum, filled_mask
+from magnetar.ledger.second_host import FailedUntil, SecondHost
 from magnetar.ledger.transport.bookie_rpc import AddGroup, AddResult, AddStatus
 from magnetar.metadata.model.racks import with_racks
 from magnetar.metadata.model.records import (
@@ -149,6 +150,7 @@ class _Change:
     record: LedgerRecord
     spares: dict[int, str]
     first_entry: int
+    began: float
 
 
 class WriterCore:
@@ -178,6 +180,7 @@ class WriterCore:
         recovery: bool = False,
         last_confirmed: int = NO_ENTRY,
         preference: Callable[[], Preference] = Preference,
+        failed: FailedUntil | None = None,
     ) -> None:
         expected = LedgerState.IN_RECOVERY if recovery else LedgerState.OPEN
         if record.state is not expected:
@@ -217,9 +220,13 @@ class WriterCore:
         self._large_lag_bytes = 0
         self._timeout_s = self.limits.add_timeout_s
         self._avoid: dict[str, float] = {}
+        self._failed = {} if failed is None else failed
+        self._hosts = SecondHost(self.quorum, self._failed)
+        self._needs_two_hosts = record.ack_quorum > 1 and not record.rack_members_max
         self._review = True
         self._wake_at = inf
         self._out: list[WriterEffect] = []
+        self._note_hosts()
 
     # State.
 
@@ -249,7 +256,9 @@ class WriterCore:
     @property
     def stalled(self) -> str | None:
         """The reason why entries cannot be confirmed although the ledger is not lost, or None if there is no stall."""
-        if not self._pending or self.quorum.can_acknowledge(self._responding() & self._counted):
+        responding = self._responding() & self._counted
+        has_quorum = self.quorum.can_acknowledge(responding)
+        if not self._pending or (has_quorum and not self._hosts.must_wait(self.lac + 1, responding)):
             return None
         reasons = "; ".join(
             f"{member.bookie or f'replica {member.replica}'} {member.state.name}: {member.reason}"
@@ -257,7 +266,8 @@ class WriterCore:
             if member.state is not LIVE
         )
         unknown = "; the outcome of an ensemble change is unknown" if self._change else ""
-        return f"fewer than {self.quorum.ack_quorum} of the ledger's bookies respond: {reasons}{unknown}"
+        few = "only one host's" if has_quorum else f"fewer than {self.quorum.ack_quorum} of the ledger's"
+        return f"{few} bookies respond: {reasons}{unknown}"
 
     @property
     def lacks_space(self) -> bool:
@@ -335,6 +345,8 @@ class WriterCore:
             for chunk in self._chunks(queued):
                 for member in self._members:
                     self._offer(member, chunk, now)
+        if self._hosts.excused:  # Another writer may have found that the bookie works again.
+            self._review = True
         return self._end(now)
 
     def on_response(self, sequence: int, result: AddResult, now: float) -> list[WriterEffect]:
@@ -386,9 +398,11 @@ class WriterCore:
             if name not in before or before[name].state is not bookie.state:
                 if self._avoid.get(name, 0.0) != inf:
                     self._avoid.pop(name, None)
+                self._failed.pop(name, None)
                 for member in self._members:
                     if member.bookie == name and member.state is MemberState.FAILED:
                         member.retry_at = now
+        self._note_hosts()
         self._review = True
         return self._end(now)
 
@@ -606,6 +620,9 @@ class WriterCore:
         member.resends = 0
         if member.state is PROBING:
             self._restore(member, now)
+        elif self._hosts.excused & bit:
+            self._failed.pop(member.bookie, None)
+            self._review = True
         if chunk.last > self.lac and self._advance():
             self._check_lag(now)
 
@@ -613,6 +630,7 @@ class WriterCore:
         member.become(LIVE)
         member.probes = 0
         self._avoid.pop(member.bookie, None)
+        self._failed.pop(member.bookie, None)
         self._out.append(Report(ReportKind.MEMBER_BACK, member.bookie, member.reason))
         self._review = True
         for chunk in self._chunks(self._lacking(member)):
@@ -625,8 +643,10 @@ class WriterCore:
     def _advance(self) -> bool:
         """Confirms, in order, the entries that Qa counted members stored. Returns whether it confirmed any."""
         pending, counted, needed = self._pending, self._counted, self.quorum.ack_quorum
-        lac = self.lac
+        lac, crowded = self.lac, self._hosts.crowded
         while pending and (pending[0].acks & counted).bit_count() >= needed:
+            if crowded and self._hosts.must_wait(pending[0].entry_id, pending[0].acks):
+                break
             entry = pending.popleft()
             lac = entry.entry_id
             self.in_flight_bytes -= len(entry.data)
@@ -679,6 +699,8 @@ class WriterCore:
         member.probes = min(member.probes + 1, 30)
         member.resends = 0
         self._avoid[member.bookie] = inf if lasting else now + self.limits.avoid_s
+        if not lasting:
+            self._failed[member.bookie] = now + self.limits.avoid_s
         self._review = True
 
     def _report_violation(self, bookie: str, result: AddResult) -> None:
@@ -722,6 +744,8 @@ class WriterCore:
         if (self._recovery or self.phase is Phase.SEALED) and not self._pending:
             return
         replicas = self._to_replace()
+        if self._needs_two_hosts and (replicas or (self._hosts.is_alone and not self._recovery)):
+            replicas = self._hosts.to_replace(replicas, self._members, self._registered, self._spares(now))
         if not replicas:
             return
         spares = self._choose_spares(replicas, now)
@@ -733,18 +757,24 @@ class WriterCore:
                 f"the ensemble must change, but the ledger already has {len(self.record.fragments)} fragments"
             )
             return
-        self._begin(spares, first_entry)
+        self._begin(spares, first_entry, now)
 
-    def _choose_spares(self, replicas: Sequence[int], now: float) -> dict[int, str]:
+    def _spares(self, now: float) -> list[str]:
+        """Returns the bookies that could join the ensemble, and asks for a tick when a failed one becomes a spare."""
         for name in [name for name, until in self._avoid.items() if until <= now]:
             del self._avoid[name]
         if self._avoid:
             self._wake(min(self._avoid.values()))
+        taken = {*self.record.fragments[-1].bookies, *self._avoid}
+        return [
+            name for name, one in self._registered.items() if name not in taken and is_eligible(one, self.ledger_id)
+        ]
+
+    def _choose_spares(self, replicas: Sequence[int], now: float) -> dict[int, str]:
         return choose_replacements(
-            [member.bookie for member in self._members],
-            replicas, list(self._registered.values()), self.ledger_id, self._rng, avoid=self._avoid,
+            self.quorum, [member.bookie for member in self._members], replicas, list(self._registered.values()),
+            self.ledger_id, self._rng, avoid=self._registered.keys() - self._spares(now), preference=self._preference(),
             rack_members_max=self.record.rack_members_max, recorded_racks=self.record.racks,
-            write_quorum=self.record.write_quorum, preference=self._preference(),
         )  # fmt: skip
 
     def _request_roll(self, reason: str) -> None:
@@ -752,7 +782,7 @@ class WriterCore:
             self.needs_roll = reason
             self._out.append(RollNeeded(reason))
 
-    def _begin(self, spares: dict[int, str], first_entry: int) -> None:
+    def _begin(self, spares: dict[int, str], first_entry: int, now: float) -> None:
         replaced = 0
         ensemble = [member.bookie for member in self._members]
         for replica, bookie in spares.items():
@@ -763,12 +793,13 @@ class WriterCore:
         for entry in self._pending:
             entry.acks &= self._counted
         new = with_racks(with_ensemble(self.record, first_entry, ensemble), racks_of(self._registered.values()))
-        self._change = _Change(new, spares, first_entry)
+        self._change = _Change(new, spares, first_entry, now)
         self._out.append(Commit(self.record, new))
 
     def _apply(self, change: _Change, now: float) -> None:
         for replica, bookie in change.spares.items():
             self._members[replica] = Member(replica, bookie)
+        self._note_hosts()
         self.record, self._change, self._counted = change.record, None, self._all
         if self._history[-1][0] == change.first_entry:
             self._history.pop()
@@ -783,6 +814,27 @@ class WriterCore:
         detail = f"ledger=`{self.ledger_id}` first_entry=`{change.first_entry}` new=`{names}`"
         self._out.append(Report(ReportKind.ENSEMBLE_CHANGED, "", detail))
         self._review = True
+
+    # A second host.
+
+    def _note_hosts(self) -> None:
+        for member in self._members:
+            if (bookie := self._registered.get(member.bookie)) is not None:
+                member.host = bookie.host
+
+    def _review_hosts(self, now: float) -> None:
+        """Decides for which hosts entries wait, and confirms those that no longer have to."""
+        hosts, change = self._hosts, self._change
+        had_to_wait, was_alone = hosts.crowded, hosts.is_alone
+        # While the metadata store hangs, the spares cannot join, so the wait for them has the limit of an add.
+        until = now if change is None else change.began + self._timeout_s
+        hosts.review(self._members, change.spares if change and now < until else {}, self._registered, now)
+        if hosts.crowded and now < until:
+            self._wake(until)
+        if hosts.is_alone and not was_alone:
+            self._out.append(Report(ReportKind.ONE_HOST, "", f"ledger=`{self.ledger_id}`"))
+        if had_to_wait and self._advance():
+            self._check_lag(now)
 
     # Stopping.
 
@@ -821,6 +873,8 @@ class WriterCore:
                     else:
                         self._wake(member.retry_at)
                 self._wake_for(member)
+            if self._needs_two_hosts:
+                self._review_hosts(now)
         return self._take()
 
     def _wake_for(self, member: Member) -> None:
@@ -867,9 +921,10 @@ class WriterCore:
             assert not entry.acks & ~self.quorum.write_mask(entry.entry_id), "acknowledged outside the write set"
             assert not entry.acks & ~self._counted, "acknowledged by a member that is being replaced"
         if self._pending:
-            assert self._pending[0].acks.bit_count() < self.quorum.ack_quorum, (
-                "the first pending entry has its ack quorum"
-            )
+            first = self._pending[0]
+            assert first.acks.bit_count() < self.quorum.ack_quorum or self._hosts.must_wait(
+                first.entry_id, first.acks
+            ), "the first pending entry has its ack quorum"
         self._check_members()
         self._check_change()
 

@@ -12,6 +12,7 @@ from magnetar.ledger.errors import LedgerLost, LostReason, WriterClosed
 from magnetar.ledger.fragments import Unreplicated
 from magnetar.ledger.metrics import LedgerMetrics
 from magnetar.ledger.placement.ensemble import Randomness
+from magnetar.ledger.second_host import FailedUntil
 from magnetar.ledger.transport.bookie_rpc import AddResult, Bookies, EntryOutcome, LacQuery, LacResult
 from magnetar.ledger.writer import CommitOutcome, Phase, WriterCore, WriterLimits
 from magnetar.metadata.model.records import VACANT, LedgerPurpose, LedgerRecord
@@ -52,9 +53,12 @@ class WriterTask:
         limits: WriterLimits,
         metrics: LedgerMetrics,
         ensembles: CurrentEnsemblesTask,
+        failed: FailedUntil,
     ) -> None:
         self._loop = asyncio.get_running_loop()
-        self._core = WriterCore(record, bookies.registered(), rng, limits, preference=ensembles.preference)
+        self._core = WriterCore(
+            record, bookies.registered(), rng, limits, preference=ensembles.preference, failed=failed
+        )
         self._ensembles = ensembles
         self._key = key_of(record)
         # A ledger of a compaction or a merge is not the shard's open segment, and cannot be asked to end.

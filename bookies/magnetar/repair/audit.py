@@ -16,12 +16,12 @@ Rules for bookies:
 Rules for copy tasks. A replica slot must be moved if its bookie is given up or draining, or if a rebalancing asks for
 the move. Otherwise the slot may stay on its bookie.
 
-3. To move a replica slot, the auditor assigns a target bookie. It applies four preferences in order: a rack that no
-   other member will be in once the ledger's other tasks are done, the bookie that can take over the slot in the most
-   fragments, the host with the fewest members, and the most free space. If there is no possible target, the task waits
-   and reports this as its problem. It also waits while the best targets have reached their task limit. A copy that may
-   wait (see `urgency.py`) goes only to a target that has room for it (see `space.py`) and that the brokers can reach.
-   A cordoned bookie is the target only if no other is possible.
+3. To move a replica slot, the auditor assigns the target bookie that shares the least with the other members once the
+   ledger's other tasks are done (see `ledger/placement/domains.py`). Among those, it prefers one that is not cordoned,
+   then one that can take over the slot in the most fragments, and then free space. If there is no possible target, the
+   task waits and reports this as its problem. It also waits while the best targets have reached their task limit. A
+   copy that may wait (see `urgency.py`) goes only to a target that has room for it (see `space.py`) and that the
+   brokers can reach.
 4. A target that is lost, draining, full or unreachable is replaced. A rebalancing move is abandoned instead, because
    its plan is obsolete.
 5. If a replica slot may stay after all, because its bookie has returned or is no longer draining, its task is removed.
@@ -45,8 +45,9 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping, MutableMapping, Sequence
 from dataclasses import dataclass, field, replace
 
+from magnetar.ledger.placement.domains import Crowding, Hosts, total
 from magnetar.ledger.placement.ensemble import Randomness, choose_replacements, unreachable
-from magnetar.metadata.model.hosts import Hosts
+from magnetar.ledger.quorum import Quorum
 from magnetar.metadata.model.racks import with_racks
 from magnetar.metadata.model.records import (
     NEW_COPY,
@@ -337,7 +338,6 @@ def _assigned(
         elif task.reason is CopyReason.DRAINING and len(cluster.known - cluster.drains) < record.ensemble_size:
             problem = NO_OUTSIDER
         return replace(task, target="", problem=problem)
-    suitable = [bookie for bookie in suitable if not bookie.cordoned] or suitable
     best = _best(cluster, task.replica_slot, record, suitable, others)
     free = [bookie for bookie in best if load[bookie.bookie_id] < TARGET_TASKS_MAX]
     if not free:
@@ -383,25 +383,19 @@ def _best(
     able: list[BookieRegistration],
     others: Sequence[CopyTask],
 ) -> list[BookieRegistration]:
-    """Returns the best targets for the replica slot.
-
-    Bookies that share a rack with no other member are preferred, if there are any. Among the remaining candidates, it
-    returns the bookies that can take over the slot in the most fragments, and then share a host with the fewest.
-    """
+    """Returns the best targets for the replica slot."""
     leaving = {replica_slot, *emptied(cluster), *cluster.planned, *(task.replica_slot for task in others)}
     joining = {task.target for task in others}
     hosts = Hosts(cluster.bookies.values())
 
-    def rank(bookie: BookieRegistration) -> tuple[bool, int, int, tuple[int, int]]:
+    def rank(bookie: BookieRegistration) -> tuple[Crowding, bool, int, Crowding]:
         taken = _to_fill(cluster, record, replica_slot, bookie.bookie_id)
         sets = (
             one for position in taken for one in write_sets(record.fragments[position].bookies, record.write_quorum)
         )
         members = [(set(one) - leaving) | joining for one in sets if replica_slot in one]
-        racks = [{cluster.bookies[name].rack for name in names if name in cluster.bookies} for names in members]
-        shared = sum(bookie.rack in some for some in racks)
-        crowding = max(hosts.crowding(bookie.bookie_id, names) for names in members) if hosts.matter else (0, 0)
-        return shared > 0, -len(taken), shared, crowding
+        crowdings = [hosts.crowding(bookie.bookie_id, names, record.ack_quorum) for names in members]
+        return max(crowdings), bookie.cordoned, -len(taken), total(crowdings)
 
     ranks = [rank(bookie) for bookie in able]
     best = min(ranks, default=None)
@@ -417,13 +411,13 @@ def _choose(
     # Pass all registrations, to provide the racks of the other members, and exclude non-candidates with `avoid`.
     registered = [best.get(bookie_id, bookie) for bookie_id, bookie in cluster.bookies.items()]
     chosen = choose_replacements(
+        Quorum.of(record),
         fragment.bookies,
         [fragment.bookies.index(replica_slot)],
         registered,
         record.ledger_id,
         rng,
         avoid=cluster.bookies.keys() - best.keys(),
-        write_quorum=record.write_quorum,
     )
     return next(iter(chosen.values()))
 

@@ -564,7 +564,6 @@ class AuditTask:
         capacity = audit.capacity_for(stored.task for stored in tasks.values())
         racks = cluster.racks
         hosts = hosts_of([cluster.bookies[name] for name in racks])
-        cordoned = {name for name, bookie in cluster.bookies.items() if bookie.cordoned}
         lacking_racks = sharing_hosts = 0
         promises, shortfall = await self._promises_if_readable(), Shortfall()
         async for ledger in self._records.closed_ledgers():
@@ -572,7 +571,7 @@ class AuditTask:
             self._write_quorums.add(ledger.record.write_quorum)
             if promises is not None:
                 shortfall.count(promises, ledger.record)
-            lacking_racks += lacks_racks(ledger.record, racks, cordoned)
+            lacking_racks += lacks_racks(ledger.record, racks)
             sharing_hosts += hosts.could_spread(ledger.record)
             capacity -= await self._sweep_ledger(cluster, ledger, tasks, load, capacity)
         for label, ledgers in (("one", shortfall.single), ("several", shortfall.ledgers - shortfall.single)):

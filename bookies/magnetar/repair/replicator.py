@@ -38,11 +38,11 @@ from magnetar.ledger.pacing.controller import UNLIMITED as UNLIMITED_RATE
 from magnetar.ledger.pacing.pacer import LIMITS, Pacer, Work, work_of
 from magnetar.ledger.pacing.throttle import Throttle
 from magnetar.ledger.placement import ensemble
+from magnetar.ledger.placement.domains import Hosts, loses_rack, unknown_racks
 from magnetar.ledger.priority import Priority
 from magnetar.ledger.transport.bookie_rpc import BookieRpc, Bookies, EntryOutcome, ReadGroup
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.model.codec import DamagedRecord, decode_copy, decode_operation, decode_repair
-from magnetar.metadata.model.hosts import Hosts
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.racks import with_racks
 from magnetar.metadata.model.records import NEW_COPY, CopyReason, CopyTask, LedgerRecord, RepairSettings
@@ -477,13 +477,13 @@ class Replicator:
         Raises CopyStalled if this cannot be determined, because the rack of a bookie without a session is unknown.
         """
         racks = ensemble.racks_of(self._bookies.registered())
-        if task.target not in racks or (away := ensemble.unknown_racks(record, task.replica_slot, task.target, racks)):
+        if task.target not in racks or (away := unknown_racks(record, task.replica_slot, task.target, racks)):
             names = ", ".join(sorted(away)) if task.target in racks else task.target
             raise CopyStalled(
                 f"the copy is waiting for {names} to return or be repaired: until then, the racks of the copies are "
                 "unknown"
             )
-        return ensemble.loses_rack(record, task.replica_slot, task.target, racks)
+        return loses_rack(record, task.replica_slot, task.target, racks)
 
     async def _copy(self, ledger: StoredLedger, task: CopyTask) -> None:
         key = (task.ledger_id, task.replica_slot)

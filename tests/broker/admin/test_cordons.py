@@ -64,23 +64,15 @@ async def test_a_cordon_is_registered_listed_and_reported_until_it_ends(cluster)
     assert not any("cordon" in one.text for one in (await admin.cluster.health()).findings)
 
 
-async def test_health_does_not_promise_the_rack_of_a_cordoned_bookie(cluster):
+async def test_the_last_bookie_of_a_rack_gets_new_segments_despite_its_cordon(cluster):
     admin = cluster.user.admin
-    assert "span only 2 racks" in (await admin.bookies.cordon("c1")).warning
+    assert "would span fewer racks without them" in (await admin.bookies.cordon("c1")).warning
     await until_registered(cluster, {"c1"})
     async with cluster.user.producer("orders") as producer:
-        await producer.send(b"in two racks")
-    await admin.topics.split("orders")
-
-    async def notices():
-        return " ".join(one.text for one in (await admin.cluster.health(fresh=True)).findings)
-
-    assert "span only 2 racks" in await notices()
-    assert "fewer racks than possible" not in await notices()
-    await admin.bookies.uncordon("c1")
-    async with asyncio.timeout(10):
-        while "closed ledger in fewer racks" not in (await notices()).replace("ledgers", "ledger"):  # noqa: ASYNC110
-            await asyncio.sleep(0.05)
+        await producer.send(b"in three racks")
+    assert {"c1" in one.fragments[-1].bookies for one in await admin.ledgers.list("orders")} == {True}
+    notices = " ".join(one.text for one in (await admin.cluster.health(fresh=True)).findings)
+    assert "cordoned bookies still receive data" in notices
 
 
 async def test_a_cordon_outlasts_a_restart_and_ends_with_the_decommission(cluster):
@@ -107,7 +99,7 @@ async def test_a_cordon_needs_a_known_bookie(cluster):
     [
         ("a1 a2 b1 c1", 0, ""),
         ("a1 b1 c1", 0, "cordoned bookies still receive data"),
-        ("a1 b1 b2 c1", 0, "span only 2 racks without the cordoned bookies, and the loss of one rack can lose"),
+        ("a1 b1 b2 c1", 0, "still receive data, because new segments would span fewer racks"),
         ("a1 b1 b2 c1", 1, "start another bookie in another rack"),
     ],
 )

@@ -1,17 +1,16 @@
 """Health warns in advance of shared hosts and of data that would not fit, and names the disk that is full."""
 
-import random
 from dataclasses import replace
 
 import pytest
 
 from magnetar.broker.health.checks import Findings
 from magnetar.broker.health.incidents import incidents_of
+from magnetar.broker.health.storage_risks import only_host_left
 from magnetar.catalog.placement import CLUSTER, ReplicationsInUse
-from magnetar.ledger.placement.ensemble import choose_ensemble
 from magnetar.ledger.placement.replication import Replication
 from magnetar.metadata.model.codec import decode_bookie, encode_bookie
-from magnetar.metadata.model.records import BookieState, Replicas
+from magnetar.metadata.model.records import BookieState, Loss, Replicas
 from testing.snapshots import bookie, ledger
 
 GIB = 1 << 30
@@ -39,33 +38,30 @@ def test_shared_hosts_are_reported_unless_the_cluster_has_only_one():
     [shared] = notices(on_hosts("a1 a2 b1 c1"), ledger(1, ("a1", "a2", "b1")), ledger(2, ("a1", "b1", "c1")))
     assert shared.startswith("1 closed ledger on fewer hosts than possible")
     assert notices(on_hosts("a1 a2 b1"), ledger(1, ("a1", "a2", "b1"))) == [
-        f"one host alone can confirm messages of {CLUSTER}"
+        f"one host holds an ack quorum of the open segments of {CLUSTER}"
     ]
     assert notices(on_hosts("a1 a2 a3 a4"), ledger(1, ("a1", "a2", "a3"))) == []
 
 
-@pytest.mark.parametrize("trouble", [{"disk_free_bytes": 8 * GIB}, {"unreached_by": ("broker0",)}])
 @pytest.mark.parametrize(
-    ("names", "troubled", "has_racks", "is_crowded"),
-    [
-        ("a1 b1 c1 c2", "a1", False, True),
-        ("a1 a2 b1 b2 c1 c2", "a1 a2", False, True),
-        ("a1 a2 b1 b2 c1 c2", "a1 a2 b1 b2", False, True),
-        ("a1 a2 b1 b2 c1 c2", "a1 b1", False, False),
-        ("a1 a2 b1 b2 c1 c2", "a1 a2", True, False),
-        ("a1 b1 c1", "a1", False, False),
-    ],
+    ("trouble", "is_crowded"),
+    [({"disk_free_bytes": 0}, False), ({"cordoned": True}, False), ({"unreached_by": ("broker0",)}, True)],
 )
-def test_a_host_that_placement_passes_over_is_no_protection(names, troubled, has_racks, is_crowded, trouble):
-    bookies = [
-        replace(one, rack=one.host if has_racks else "", disk_total_bytes=100 * GIB, disk_free_bytes=50 * GIB)
-        for one in on_hosts(names)
+def test_a_host_is_no_protection_only_if_it_cannot_be_reached(trouble, is_crowded):
+    first, *others = on_hosts("a1 b1 c1 c2")
+    found = [one.text for one in findings_of([replace(first, **trouble), *others]).notices()]
+    assert any(text.startswith("one host holds an ack quorum") for text in found) == is_crowded
+
+
+def test_the_last_usable_host_is_reported_unless_the_cluster_has_no_other():
+    *left, other = on_hosts("a1 a2 b1")
+    expected = [
+        "host a confirms messages alone, so its loss can lose them: bring back a bookie on another host (unusable=`b1`)"
     ]
-    bookies = [replace(one, **trouble) if one.bookie_id in troubled else one for one in bookies]
-    members = choose_ensemble(Replication(REPLICAS).quorum, bookies, 1, random.Random(0))
-    assert (len({name[0] for name in members}) < 3) == is_crowded
-    found = [one.text for one in findings_of(bookies).notices() if one.text.startswith("one host alone")]
-    assert ["90 % full or unreachable" in text for text in found] == [True] * is_crowded
+    assert only_host_left(left, [Loss("b1", 0, address=other.address)]) == expected
+    assert only_host_left([*left, replace(other, state=BookieState.READ_ONLY)], []) == expected
+    assert only_host_left([*left, replace(other, unreached_by=("broker0",))], []) == expected
+    assert only_host_left([*left, other], []) == only_host_left(left, [Loss("a3", 0, address="a:7663")]) == []
 
 
 def test_data_that_would_not_fit_without_one_bookie_is_reported():
@@ -94,4 +90,4 @@ def test_bookies_on_one_node_are_one_host_whatever_their_addresses():
     pods = [decode_bookie(encode_bookie(pod)) for pod in pods]
     [shared] = notices(pods, ledger(1, ("a1", "a2", "b1")))
     assert shared.startswith("1 closed ledger on fewer hosts than possible")
-    assert notices(pods[:3]) == [f"one host alone can confirm messages of {CLUSTER}"]
+    assert notices(pods[:3]) == [f"one host holds an ack quorum of the open segments of {CLUSTER}"]

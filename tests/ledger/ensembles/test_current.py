@@ -183,7 +183,7 @@ def test_a_slow_bookie_keeps_its_writes_if_it_is_the_only_one_in_its_rack():
 
 
 def test_a_cordoned_bookie_gets_nothing_while_others_can_take_it():
-    model = Model(bookies(4), [LIGHT]).run(5)
+    model = Model(bookies(4, "abcd"), [LIGHT]).run(5)
     model.shards[0].offered = 0
     model.bookies["bookie1"].cordoned = True
 
@@ -202,7 +202,13 @@ def test_all_ledgers_choose_the_same_spare():
         spare
         for shard in model.shards
         for spare in choose_replacements(
-            shard.members, [shard.members.index(lost)], registered, 1, model.rng, preference=preference
+            shard.replication.quorum,
+            shard.members,
+            [shard.members.index(lost)],
+            registered,
+            1,
+            model.rng,
+            preference=preference,
         ).values()
     )
 

@@ -1,4 +1,4 @@
-"""Repair, drains, plans and automatic balancing pass over a cordoned bookie while another can take the copy.
+"""Repair, drains, plans and automatic balancing pass over a cordoned bookie while another is as good a place.
 
 The first letter of a bookie's name is its rack.
 """
@@ -54,8 +54,8 @@ def targets(moves):
 
 @pytest.mark.parametrize(
     ("names", "full", "expected"),
-    [("b1 c1 a2* b2", (), "b2"), ("b1 c1 a2*", (), "a2"), ("b1 c1 a2* b2", ("b2",), "a2")],
-    ids=["before racks", "no other", "the other is full"],
+    [("b1 c1 a2* d1", (), "d1"), ("b1 c1 a2* b2", (), "a2"), ("b1 c1 a2* d1", ("d1",), "a2")],
+    ids=["another rack", "no other rack", "the other is full"],
 )
 def test_repair_uses_a_cordoned_bookie_last(names, full, expected):
     living = {one.bookie_id: one for one in bookies(names, full)}
@@ -66,22 +66,22 @@ def test_repair_uses_a_cordoned_bookie_last(names, full, expected):
 
 
 def test_a_cordon_comes_before_the_rack_of_the_broker():
-    chosen = choose_ensemble(Quorum(3, 3, 2), bookies("a1* b1 b2 c1"), 1, random.Random(1), rack="a")
-    assert sorted(chosen) == ["b1", "b2", "c1"]
+    chosen = choose_ensemble(Quorum(3, 3, 2), bookies("a1* b1 c1 d1"), 1, random.Random(1), rack="a")
+    assert sorted(chosen) == ["b1", "c1", "d1"]
 
 
-@pytest.mark.parametrize(("spares", "expected"), [("a2* b2", "b2"), ("a2*", "a2")])
+@pytest.mark.parametrize(("spares", "expected"), [("a2* d1", "d1"), ("a2*", "a2")])
 def test_a_drain_uses_a_cordoned_bookie_last(spares, expected):
     cluster = snapshot(bookies(f"a1 b1 c1 {spares}"), ledgers("a1 b1 c1"))
     moves = plan(cluster, drain=["a1"]).moves
     assert (targets(moves), len(moves)) == ({expected}, 40)
     assert check_moves(cluster, moves, REVISION, ["a1"]).moves == list(moves)
     space = drain_space(replace(cluster, draining={"a1"}), ["a1"])
-    assert (space.short_bytes, space.fullest[1], space.crowded) == (0, expected, 40 * (expected == "b2"))
+    assert (space.short_bytes, space.fullest[1], space.crowded) == (0, expected, 0)
 
 
 @pytest.mark.parametrize(
-    ("spares", "full", "expected"), [("c1* b2", (), "b2"), ("c1*", (), "c1"), ("c1* b2", ("b2",), "c1")]
+    ("spares", "full", "expected"), [("c1* d1", (), "d1"), ("c1* b2", (), "c1"), ("c1* d1", ("d1",), "c1")]
 )
 def test_missing_copies_go_to_a_cordoned_bookie_last(spares, full, expected):
     cluster = snapshot(bookies(f"a1 b1 {spares}", full), ledgers("a1 b1"), promises=PROMISES)
@@ -93,7 +93,7 @@ def test_missing_copies_go_to_a_cordoned_bookie_last(spares, full, expected):
 def test_balancing_neither_fills_nor_empties_a_cordoned_bookie():
     for cluster in (
         snapshot(bookies("a1 b1 c1 a2*"), ledgers("a1 b1 c1")),
-        snapshot(bookies("a1 a2 b1 c1*"), ledgers("a1 a2 b1")),
+        snapshot(bookies("a1 b1 c1 d1*"), ledgers("a1 b1 c1")),
         snapshot(bookies("a1* a2 b1 c1"), [*ledgers("a1 b1 c1", 20), *ledgers("a2 b1 c1")[20:]]),
     ):
         found = plan_round(cluster, GIVEN)
@@ -102,7 +102,7 @@ def test_balancing_neither_fills_nor_empties_a_cordoned_bookie():
         assert any("cordoned bookies receive only" in note for note in plan(cluster).notes)
 
 
-def test_rounds_end_and_move_nothing_to_a_cordoned_bookie_in_any_cluster():
+def test_rounds_end_and_use_a_cordoned_bookie_only_to_gain_its_rack():
     for seed in range(60):
         rng = random.Random(seed)
         names = [f"{rng.choice('abc')}{number}" for number in range(rng.randint(4, 8))]
@@ -111,11 +111,13 @@ def test_rounds_end_and_move_nothing_to_a_cordoned_bookie_in_any_cluster():
         cluster = snapshot(bookies(" ".join(name + "*" * (name in cordoned) for name in names)), stored)
         for _ in range(4):
             moves = plan_round(cluster, GIVEN).moves
-            assert not targets(moves) & cordoned, seed
+            for move in (move for move in moves if move.target in cordoned):
+                assert move.target[0] not in {name[0] for name in cluster.ledgers[move.ledger_id - 1].bookies()}, seed
+                assert all(name in cordoned for name in names if name[0] == move.target[0]), seed
             cluster = after(cluster, moves)
         assert moves == (), seed
         racks = {name: name[0] for name in names}
-        assert not any(lacks_racks(record, racks, cordoned) for record in cluster.ledgers), seed
+        assert not any(lacks_racks(record, racks) for record in cluster.ledgers), seed
 
 
 def test_a_filling_disk_names_the_cordon_that_keeps_it_from_relief():
@@ -128,7 +130,7 @@ def test_a_filling_disk_names_the_cordon_that_keeps_it_from_relief():
 
 @pytest.mark.parametrize(
     ("spares", "draining", "state"),
-    [("a2*", (), MoveState.SKIPPED), ("a2* b2", {"a1"}, MoveState.SKIPPED), ("a2*", {"a1"}, MoveState.PENDING)],
+    [("a2*", (), MoveState.SKIPPED), ("a2* d1", {"a1"}, MoveState.SKIPPED), ("a2* b2", {"a1"}, MoveState.PENDING)],
     ids=["optional", "another can take it", "required"],
 )
 def test_a_running_rebalance_skips_a_target_that_has_been_cordoned(spares, draining, state):

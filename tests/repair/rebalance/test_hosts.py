@@ -10,7 +10,7 @@ from itertools import combinations
 
 import pytest
 
-from magnetar.ledger.placement.ensemble import choose_ensemble, choose_replacements, could_gain_rack
+from magnetar.ledger.placement.ensemble import choose_replacements, could_gain_rack
 from magnetar.ledger.quorum import Quorum
 from magnetar.metadata.model.records import CopyReason, Loss, RepairSettings
 from magnetar.repair.audit import AuditSnapshot, new_task
@@ -40,32 +40,18 @@ def random_cluster(rng):
     return on_hosts(" ".join(names), racks), racks, rng.randint(2, min(5, len(names)))
 
 
-def test_new_ledgers_are_spread_as_well_as_any_choice_of_bookies_and_are_not_replaced():
-    for seed in range(150):
-        bookies, racks, size = random_cluster(rng := random.Random(seed))
-
-        def sharing(members, racks=racks):
-            return pairs(members, lambda name: racks.get(name[0])), pairs(members)
-
-        chosen = choose_ensemble(Quorum(size, size, 2), bookies, 1, rng, rack=rng.choice([None, "x"]))
-        assert sharing(chosen) == min(map(sharing, combinations([one.bookie_id for one in bookies], size))), seed
-        assert not could_gain_rack(ledger(1, chosen), bookies), seed
-
-
 def test_a_writer_replaces_a_bookie_on_the_same_host_and_later_uses_a_host_that_was_away():
     for seed in range(20):
-        chosen = choose_replacements(("a1", "b1", "c1"), [2], on_hosts(NINE), 1, random.Random(seed))
+        chosen = choose_replacements(Quorum(3, 3, 2), ("a1", "b1", "c1"), [2], on_hosts(NINE), 1, random.Random(seed))
         assert chosen[2] in ("c2", "c3")
     assert could_gain_rack(ledger(1, ("a1", "a2", "b1")), on_hosts(NINE))
 
 
-@pytest.mark.parametrize("change", [{"unreached_by": ("broker0",)}, {"disk_free_bytes": DISK // 11}])
-def test_a_host_that_is_unreachable_or_nearly_full_does_not_get_a_copy_of_everything(change):
+def test_no_ledger_is_ended_for_a_host_that_the_broker_cannot_reach():
     *others, last = on_hosts("a1 a2 b1 b2 c1")
-    bookies = [*others, replace(last, **change)]
-    chosen = choose_ensemble(Quorum(3, 3, 2), bookies, 1, random.Random(1))
-    assert "c1" not in chosen
-    assert not could_gain_rack(ledger(1, chosen), bookies)
+    record = ledger(1, ("a1", "a2", "b1"))
+    assert not could_gain_rack(record, [*others, replace(last, unreached_by=("broker0",))])
+    assert not could_gain_rack(record, [*others, last], silent={"c1"})
 
 
 def test_repair_keeps_the_copies_on_different_hosts():
@@ -100,7 +86,7 @@ def test_the_even_shares_allow_for_a_host_with_one_bookie():
 
 
 @pytest.mark.slow
-def test_no_move_of_a_plan_crowds_a_host_and_none_is_left_that_would_spread_a_segment():
+def test_a_plan_crowds_a_host_only_for_a_better_rack_and_leaves_no_move_that_would_spread_a_segment():
     for seed in range(120):
         bookies, racks, size = random_cluster(rng := random.Random(seed))
         names = [one.bookie_id for one in bookies]
@@ -111,7 +97,9 @@ def test_no_move_of_a_plan_crowds_a_host_and_none_is_left_that_would_spread_a_se
         for move in found.moves:
             before, now = now, after(now, [move])
             fragments = (one.ledgers[move.ledger_id - 1].fragments for one in (before, now))
-            assert all(pairs(new.bookies) <= pairs(old.bookies) for old, new in zip(*fragments, strict=True)), seed
+            for old, new in zip(*fragments, strict=True):
+                in_racks = [pairs(one.bookies, lambda name, racks=racks: racks.get(name[0])) for one in (old, new)]
+                assert pairs(new.bookies) <= pairs(old.bookies) or in_racks[1] < in_racks[0], seed
         if racks:  # Evening out the racks can make another move between hosts possible.
             now = after(now, plan(now, tolerance=100).moves)
         regular = [one for one, some in zip(now.ledgers, ensembles, strict=True) if len(some) == 1]

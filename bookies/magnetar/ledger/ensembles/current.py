@@ -3,7 +3,7 @@
 Adds to the same bookie share frames and fsyncs, so a broker writes to as few bookies as its traffic needs:
 
 - Usually all shards use the first bookies in the broker's order of preference (see `rotation.py`). The next one in that
-  order is the spare for all ledgers. The rules for racks and hosts come first (see `placement/ensemble.py`).
+  order is the spare for all ledgers. The rules for racks and hosts come first (see `placement/domains.py`).
 - While bookies are saturated (see `conditions.py`), more bookies share the shards (see `width.py`). A broker spreads
   only its own load, because brokers that evened out each other's load would all move at once. If that moves nothing,
   it takes its busiest shard away from the bookies that it shares with them, with a chance of WAY_CHANCE.
@@ -30,8 +30,10 @@ from magnetar.ledger.ensembles.leads import Leads, Outlook, Rank
 from magnetar.ledger.ensembles.rotation import Fills, Rotation
 from magnetar.ledger.ensembles.width import Width
 from magnetar.ledger.errors import NotEnoughBookies
+from magnetar.ledger.placement.domains import Crowding
 from magnetar.ledger.placement.ensemble import Preference, Randomness, choose_ensemble, usable_bookies
 from magnetar.ledger.placement.replication import Replication
+from magnetar.ledger.placement.striping import repeats
 from magnetar.metadata.model.records import VACANT, BookieRegistration
 
 MOVES_MAX = 128
@@ -216,7 +218,7 @@ class CurrentEnsembles:
         self._wide = frozenset(in_turn[: self._width.bookies])
 
     def _draw(self, ledger: OpenLedger, preference: Preference) -> tuple[str, ...]:
-        """Returns the bookies that a new ledger would keep, or the present ones if it would lack a replica.
+        """Returns the bookies that a new ledger would keep, or the present ones if it would lack a replica or spread.
 
         Its writer would replace a silent member, possibly with the very bookie that the move was meant to leave.
         """
@@ -233,7 +235,13 @@ class CurrentEnsembles:
             )
         except NotEnoughBookies:
             return ledger.members
-        return ledger.members if VACANT in members else members
+        is_useless = VACANT in members or self._crowding(members, wanted) > self._crowding(ledger.members, wanted)
+        return ledger.members if is_useless else members
+
+    def _crowding(self, members: tuple[str, ...], wanted: Replication) -> Crowding:
+        bookies = ((name, self._registered.get(name)) for name in members)
+        places = tuple((one.rack, one.host) if one else (name, name) for name, one in bookies)
+        return repeats(places, wanted.replicas.write_quorum, wanted.replicas.ack_quorum)
 
     # --- reviews ---
 

@@ -7,11 +7,11 @@ Rules:
 1. A bookie is eligible only if it accepts new entries of the ledger: it is WRITABLE, and it has not lost data since the
    ledger's id was allocated. Some ledgers, such as cursor ledgers, may use the disk space that read-only bookies keep
    in reserve. Such a ledger is placed on read-only bookies if there are not enough writable ones.
-2. Each member is placed in the rack that has the fewest members so far, and there on the host that has the fewest.
-   Bookies without a rack count as one rack. Within a rack, slow bookies and those that a broker cannot reach are the
-   last choice. So are nearly full ones, unless the choice is random and no host has several bookies.
-3. Among equally suitable bookies, the broker's preference decides (see `ensembles/current.py`). Without one, the
-   choice is random, weighted by free disk space. A weight is capped at WEIGHT_RATIO_MAX times the median.
+2. Each member goes where it shares the least with the others (see `domains.py`).
+3. Among those bookies, cordoned ones are the last choice. So are then, within the rack that has the fewest members,
+   slow bookies, those that a broker cannot reach, and nearly full ones unless the choice is random. Among the rest, the
+   broker's preference decides (see `ensembles/current.py`). Without one, the choice is random, weighted by free disk
+   space. A weight is capped at WEIGHT_RATIO_MAX times the median.
 4. A replacement takes the replica slot of the bookie that it replaces. The other members keep their slots.
 5. Replica slots may stay vacant as long as every write set has enough members for an ack quorum.
 6. With strict placement (see `replication.py`), a bookie is chosen only if it has a rack and that rack stays within the
@@ -19,7 +19,6 @@ Rules:
    rack's limit until it has been replaced, because it may respond again. Without strict placement, a slot never stays
    vacant because of racks.
 7. With striping, the racks and hosts of each write set come before those of the whole ensemble (see `striping.py`).
-8. A cordoned bookie is chosen only if no other fits, whatever its rack.
 
 Pure: the registered bookies and the source of randomness are passed as arguments.
 """
@@ -30,11 +29,11 @@ from dataclasses import dataclass, replace
 from typing import Protocol
 
 from magnetar.ledger.errors import NotEnoughBookies
-from magnetar.ledger.placement.striping import Place, improved, shared_sets
-from magnetar.ledger.quorum import ENSEMBLE_SIZE_MAX, Quorum, filled_mask
-from magnetar.metadata.model.hosts import Hosts
+from magnetar.ledger.placement.domains import Hosts, Place, better_racks, rack_sizes
+from magnetar.ledger.placement.striping import crowding_in_slot, improved
+from magnetar.ledger.quorum import Quorum, filled_mask
 from magnetar.metadata.model.racks import fits_rack
-from magnetar.metadata.model.records import VACANT, BookieRegistration, BookieState, LedgerRecord, write_sets
+from magnetar.metadata.model.records import VACANT, BookieRegistration, BookieState, LedgerRecord
 
 WEIGHT_RATIO_MAX = 3
 """Caps a bookie's weight at this multiple of the median, so that one empty bookie does not get most new ledgers."""
@@ -53,7 +52,7 @@ class Preference:
     """How to choose among the bookies that suit the racks and hosts equally well.
 
     Attributes:
-        avoided: The bookies that are the last choice within their racks.
+        avoided: The bookies that are the last choice.
         rank: The bookie with the lowest rank is chosen. If it is None, the choice is random.
     """
 
@@ -90,36 +89,36 @@ def members_possible(bookies: Iterable[BookieRegistration], rack_members_max: in
 
 
 def could_gain_rack(
-    record: LedgerRecord, registered: Collection[BookieRegistration], slow: Collection[str] = ()
+    record: LedgerRecord, registered: Collection[BookieRegistration], silent: Collection[str] = ()
 ) -> bool:
     """Returns whether a new ledger would be fully replicated, and span more racks or hosts than a fragment of this one.
 
     Fragments with a vacant slot or an unregistered member are ignored, because their racks are not known. A new
-    ledger would not use `slow` bookies for the sake of a host.
+    ledger would not keep `silent` bookies, so they offer no further host.
     """
     known = {bookie.bookie_id: bookie for bookie in registered}
-    ensembles = [[known[name] for name in one.bookies] for one in record.fragments if known.keys() >= set(one.bookies)]
-    writable = [bookie for bookie in registered if bookie.state is BookieState.WRITABLE and not bookie.cordoned]
+    complete = [one.bookies for one in record.fragments if known.keys() >= set(one.bookies)]
+    writable = [bookie for bookie in registered if bookie.state is BookieState.WRITABLE]
     if members_possible(writable, record.rack_members_max) < record.ensemble_size:
         return False
     if record.is_striped:
-        hosts = hosts_of(registered, slow)
-        complete = (one.bookies for one in record.fragments if known.keys() >= set(one.bookies))
-        return any(_better_places(one, record.write_quorum, hosts.places, hosts.targets) for one in complete)
-    possible = _racks_possible(record, {bookie.rack for bookie in writable})
-    if any(len({bookie.rack for bookie in members}) < possible for members in ensembles):
+        hosts, quorum = hosts_of(registered, silent), Quorum.of(record)
+        return any(_better_places(one, quorum, hosts.places, hosts.targets) for one in complete)
+    ensembles = [[known[name] for name in one] for one in complete]
+    sizes = rack_sizes((bookie.rack for bookie in writable), is_strict=record.rack_members_max > 0)
+    if any(better_racks([bookie.rack for bookie in members], sizes, record.ack_quorum) for members in ensembles):
         return True
     # Brokers ask this for each open ledger again and again, so the hosts are examined only if members share one.
     shares_host = any(len({bookie.host for bookie in members}) < len(members) for members in ensembles)
-    return shares_host and hosts_of(registered, slow).could_spread(record)
+    return shares_host and hosts_of(registered, silent).could_spread(record)
 
 
 def _better_places(
-    ensemble: Sequence[str], write_quorum: int, places: Mapping[str, Place], usable: Iterable[str]
+    ensemble: Sequence[str], quorum: Quorum, places: Mapping[str, Place], usable: Iterable[str]
 ) -> tuple[Place, ...] | None:
     """Returns a better arrangement of a striped ensemble, or None. Bookies in `usable` may replace a member."""
     spares = frozenset(places[name] for name in usable if name not in ensemble)
-    return improved(tuple(places[name] for name in ensemble), write_quorum, spares)
+    return improved(tuple(places[name] for name in ensemble), quorum.write_quorum, quorum.ack_quorum, spares)
 
 
 def unreachable(bookies: Collection[BookieRegistration]) -> dict[str, list[str]]:
@@ -133,9 +132,11 @@ def unreachable(bookies: Collection[BookieRegistration]) -> dict[str, list[str]]
     return {one.bookie_id: brokers for one in bookies if (brokers := sorted(set(one.unreached_by) - isolated))}
 
 
-def hosts_of(bookies: Collection[BookieRegistration], avoided: Collection[str] = ()) -> Hosts:
-    """Returns the hosts of the bookies. Copies may spread to the writable ones that are no last choice."""
-    return Hosts(bookies, [one.bookie_id for one in _in_service(bookies, avoided) if not _is_nearly_full(one)])
+def hosts_of(bookies: Collection[BookieRegistration], silent: Collection[str] = ()) -> Hosts:
+    """Returns the hosts of the bookies. Copies may spread to the writable ones that the brokers can reach."""
+    cut_off = {*unreachable(bookies), *silent}
+    writable = (one.bookie_id for one in bookies if one.state is BookieState.WRITABLE)
+    return Hosts(bookies, [name for name in writable if name not in cut_off])
 
 
 def usable_bookies(bookies: Collection[BookieRegistration], avoided: Collection[str]) -> set[str]:
@@ -154,69 +155,32 @@ def _is_nearly_full(bookie: BookieRegistration) -> bool:
     return bookie.available_bytes < FREE_SHARE_MIN * bookie.disk_total_bytes
 
 
-def lacks_racks(record: LedgerRecord, racks: Mapping[str, str], cordoned: Collection[str] = ()) -> bool:
+def lacks_racks(record: LedgerRecord, racks: Mapping[str, str]) -> bool:
     """Returns whether a write set spans fewer racks than it could. Returns False if the ledger is missing a member.
 
     Args:
         record: The ledger record.
         racks: The rack of each bookie that has a session and is not being drained. Other bookies count as missing.
-        cordoned: The bookies that offer their racks only to the fragments that they already store.
     """
     if any(name not in racks for fragment in record.fragments for name in fragment.bookies):
         return False
-    used = [{racks[name] for name in fragment.bookies} for fragment in record.fragments]
-    usable = {name: rack for name, rack in racks.items() if name not in cordoned} if cordoned else racks
     if record.is_striped:
-        places = {name: (rack, "") for name, rack in racks.items()}
-        return any(_better_places(one.bookies, record.write_quorum, places, usable) for one in record.fragments)
-    offered = set(usable.values())
-    return any(len(some) < _racks_possible(record, offered | some) for some in used)
+        return any(_has_better_racks(record, fragment.bookies, racks) for fragment in record.fragments)
+    sizes = rack_sizes(racks.values(), is_strict=record.rack_members_max > 0)
+    used = ([racks[name] for name in fragment.bookies] for fragment in record.fragments)
+    return any(better_racks(some, sizes, record.ack_quorum) for some in used)
 
 
-def _racks_possible(record: LedgerRecord, racks: set[str]) -> int:
-    """Returns how many of the racks one fragment of the ledger can span."""
-    return min(record.ensemble_size, len(racks - {""} if record.rack_members_max else racks))
+def _has_better_racks(record: LedgerRecord, ensemble: Sequence[str], racks: Mapping[str, str]) -> bool:
+    """Each member of the striped ensemble gets a host of its own here, so that only the racks count."""
+    places = tuple((racks[name], str(replica)) for replica, name in enumerate(ensemble))
+    spares = frozenset((rack, "") for name, rack in racks.items() if name not in ensemble)
+    return improved(places, record.write_quorum, record.ack_quorum, spares) is not None
 
 
 def racks_of(registered: Iterable[BookieRegistration]) -> dict[str, str]:
     """Returns the rack of each bookie by its id."""
     return {bookie.bookie_id: bookie.rack for bookie in registered}
-
-
-def loses_rack(record: LedgerRecord, source: str, target: str, racks: Mapping[str, str]) -> bool:
-    """Returns whether replacing `source` with `target` would make a write set span fewer racks.
-
-    Only the members listed in `racks` are counted.
-    """
-    for others in _others(record, source, target):
-        kept = {racks[name] for name in others if name in racks}
-        if racks[target] in kept and source in racks and racks[source] not in kept:
-            return True
-    return False
-
-
-def gains_rack(record: LedgerRecord, source: str, target: str, racks: Mapping[str, str]) -> bool:
-    """Returns whether replacing `source` with `target` would make a write set span more racks."""
-    kept = ({racks[name] for name in others if name in racks} for others in _others(record, source, target))
-    return any(racks.get(source) in some and racks[target] not in some for some in kept)
-
-
-def unknown_racks(record: LedgerRecord, source: str, target: str, racks: Mapping[str, str]) -> set[str]:
-    """Returns the members that must be added to `racks` before the result of `loses_rack` is reliable.
-
-    The set is empty if `source` and `target` are in the same rack, or if no bookie has a rack.
-    """
-    if racks.get(source) == racks[target] or not any(racks.values()):
-        return set()
-    fragments = _others(record, source, target)
-    return {name for others in fragments for name in (source, *others) if name not in racks}
-
-
-def _others(record: LedgerRecord, source: str, target: str) -> list[list[str]]:
-    """Returns the other members of each write set in which `target` can replace `source`."""
-    ensembles = [one.bookies for one in record.fragments if target not in one.bookies]
-    sets = (members for ensemble in ensembles for members in write_sets(ensemble, record.write_quorum))
-    return [[name for name in members if name not in (source, VACANT)] for members in sets if source in members]
 
 
 def choose_ensemble(
@@ -246,9 +210,7 @@ def choose_ensemble(
     ensemble = [VACANT] * quorum.ensemble_size
     candidates = [bookie for bookie in registered if is_eligible(bookie, ledger_id)]
     slots, racks = range(quorum.ensemble_size), racks_of(registered)
-    chosen = _draw(
-        ensemble, slots, candidates, registered, racks, rack_members_max, rng, quorum.write_quorum, preference, rack
-    )
+    chosen = _draw(ensemble, slots, candidates, registered, racks, rack_members_max, rng, quorum, preference, rack)
     for replica, bookie in chosen.items():
         ensemble[replica] = bookie
     if not quorum.can_acknowledge(filled_mask(ensemble)):
@@ -256,7 +218,7 @@ def choose_ensemble(
     if VACANT in ensemble:
         return tuple(ensemble)
     if quorum.striped:
-        return _arranged(ensemble, quorum.write_quorum, candidates, registered, rng, preference)
+        return _arranged(ensemble, quorum, candidates, registered, rng, preference)
     # Readers prefer the first slots, so ledgers with the same members do not all start with the same one.
     first = ledger_id % len(ensemble) if preference.rank else 0
     return (*ensemble[first:], *ensemble[:first])
@@ -264,30 +226,30 @@ def choose_ensemble(
 
 def _arranged(
     ensemble: Sequence[str],
-    write_quorum: int,
+    quorum: Quorum,
     candidates: Sequence[BookieRegistration],
     registered: Sequence[BookieRegistration],
     rng: Randomness,
     preference: Preference,
 ) -> tuple[str, ...]:
     """Improves a striped ensemble until `could_gain_rack` finds nothing. Each step lowers `striping.repeats`."""
-    hosts = hosts_of(registered, preference.avoided)
+    hosts, dislikes = Hosts(registered), _dislikes(candidates, registered, preference)
     weights = weights_of({bookie.bookie_id: bookie for bookie in candidates})
-    usable = sorted(weights.keys() & set(hosts.targets))
-    while (places := _better_places(ensemble, write_quorum, hosts.places, usable)) is not None:
+    while (places := _better_places(ensemble, quorum, hosts.places, weights)) is not None:
         left, arranged = list(ensemble), list[str]()
         for place in places:
             if (name := next((one for one in left if hosts.places[one] == place), None)) is not None:
                 left.remove(name)
             else:
-                spares = [n for n in usable if hosts.places[n] == place and n not in ensemble]
-                name = min(spares, key=preference.rank) if preference.rank else _weighted(spares, weights, rng)
+                spares = {n: dislikes[n] for n in sorted(weights) if hosts.places[n] == place and n not in ensemble}
+                name = _best(spares, weights, rng, preference)
             arranged.append(name)
         ensemble = arranged
     return tuple(ensemble)
 
 
 def choose_replacements(
+    quorum: Quorum,
     ensemble: Sequence[str],
     replicas: Sequence[int],
     registered: Sequence[BookieRegistration],
@@ -297,7 +259,6 @@ def choose_replacements(
     avoid: Collection[str] = (),
     rack_members_max: int = 0,
     recorded_racks: Iterable[tuple[str, str]] = (),
-    write_quorum: int = ENSEMBLE_SIZE_MAX,
     preference: Preference = NO_PREFERENCE,
 ) -> dict[int, str]:
     """Returns a spare bookie for each of the replicas, or for only some of them if there are too few spares.
@@ -311,7 +272,7 @@ def choose_replacements(
         if is_eligible(bookie, ledger_id) and bookie.bookie_id not in avoid and bookie.bookie_id not in ensemble
     ]
     racks = dict(recorded_racks) | racks_of(registered)
-    return _draw(ensemble, replicas, candidates, registered, racks, rack_members_max, rng, write_quorum, preference)
+    return _draw(ensemble, replicas, candidates, registered, racks, rack_members_max, rng, quorum, preference)
 
 
 def _draw(
@@ -322,40 +283,53 @@ def _draw(
     racks: Mapping[str, str],
     rack_members_max: int,
     rng: Randomness,
-    write_quorum: int,
+    quorum: Quorum,
     preference: Preference,
     first_rack: str | None = None,
 ) -> dict[int, str]:
     weights = weights_of({bookie.bookie_id: bookie for bookie in candidates})
     left, members = sorted(weights), list(ensemble)
-    hosts, avoided = Hosts(registered), {*unreachable(registered), *preference.avoided}
-    cordoned = {bookie.bookie_id for bookie in candidates if bookie.cordoned}
-    if hosts.matter or preference.rank:
-        avoided.update(bookie.bookie_id for bookie in candidates if _is_nearly_full(bookie))
-    staying = [name for replica, name in enumerate(ensemble) if replica not in replicas]
-    in_rack = Counter(racks[name] for name in staying if name in racks)
-    on_host = Counter(hosts.places[name] for name in staying if name in hosts.places)
-    places = [None if replica in replicas else hosts.places.get(name) for replica, name in enumerate(ensemble)]
+    known, dislikes = Hosts(registered).places, _dislikes(candidates, registered, preference)
+    staying = [VACANT if replica in replicas else name for replica, name in enumerate(ensemble)]
+    # The host of a member without a session is unknown, but the ledger's record may have its rack.
+    places = [known.get(name) or ((racks[name], name) if name in racks else None) for name in staying]
+    in_rack, on_host = Counter(place[0] for place in places if place), Counter(places)
     drawn: dict[int, str] = {}
     for replica in replicas:
         fitting = [name for name in left if fits_rack(members, replica, name, racks, rack_members_max)]
         if not fitting:
             continue
-        preferred = [name for name in fitting if racks[name] == first_rack] if first_rack and not drawn else []
         ranks = {}
-        for one in [name for name in preferred if name not in cordoned] or fitting:
-            place = hosts.places[one]
-            shared = shared_sets(places, replica, write_quorum, place) if write_quorum < len(ensemble) else (0, 0)
-            ranks[one] = one in cordoned, shared[0], in_rack[racks[one]], one in avoided, shared[1], on_host[place]
-        best = min(ranks.values())
-        suitable = [one for one, rank in ranks.items() if rank == best]
-        name = min(suitable, key=preference.rank) if preference.rank else _weighted(suitable, weights, rng)
+        for one in fitting:
+            place, (is_cordoned, is_avoided) = known[one], dislikes[one]
+            crowding = crowding_in_slot(places, replica, quorum.write_quorum, quorum.ack_quorum, place)
+            is_far = bool(first_rack) and not drawn and place[0] != first_rack
+            ranks[one] = *crowding, is_cordoned, is_far, in_rack[place[0]], is_avoided, on_host[place]
+        name = _best(ranks, weights, rng, preference)
         left.remove(name)
-        in_rack[racks[name]] += 1
-        on_host[hosts.places[name]] += 1
         drawn[replica] = members[replica] = name
-        places[replica] = hosts.places[name]
+        places[replica] = place = known[name]
+        in_rack[place[0]] += 1
+        on_host[place] += 1
     return drawn
+
+
+def _dislikes(
+    candidates: Sequence[BookieRegistration], registered: Sequence[BookieRegistration], preference: Preference
+) -> dict[str, tuple[bool, bool]]:
+    """Returns whether each candidate is cordoned, and whether it is avoided for another reason."""
+    avoided = {*unreachable(registered), *preference.avoided}
+    if preference.rank:
+        avoided.update(bookie.bookie_id for bookie in candidates if _is_nearly_full(bookie))
+    return {bookie.bookie_id: (bookie.cordoned, bookie.bookie_id in avoided) for bookie in candidates}
+
+
+def _best(
+    ranks: Mapping[str, tuple[int, ...]], weights: Mapping[str, float], rng: Randomness, preference: Preference
+) -> str:
+    lowest = min(ranks.values())
+    suitable = [name for name, rank in ranks.items() if rank == lowest]
+    return min(suitable, key=preference.rank) if preference.rank else _weighted(suitable, weights, rng)
 
 
 def weights_of(candidates: Mapping[str, BookieRegistration]) -> dict[str, float]:

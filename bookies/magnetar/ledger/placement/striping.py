@@ -11,37 +11,39 @@ from collections.abc import Collection, Iterator, Sequence
 from functools import lru_cache
 from itertools import combinations
 
+from magnetar.ledger.placement.domains import Crowding, Place, crowding, total
 from magnetar.metadata.model.records import write_sets
 
-Place = tuple[str, str]
-"""The rack and the host of a bookie."""
 
-
-def repeats(places: tuple[Place, ...], write_quorum: int) -> tuple[int, int]:
-    """Returns how many copies, over all write sets, are in a rack and on a host that already have one."""
+def repeats(places: tuple[Place, ...], write_quorum: int, ack_quorum: int) -> Crowding:
+    """Returns the total crowding of filling each write set, one member after the other."""
     sets = write_sets(places, write_quorum)
-    in_racks = sum(len(members) - len({rack for rack, _ in members}) for members in sets)
-    return in_racks, sum(len(members) - len(set(members)) for members in sets)
+    return total(crowding(place, one[:count], ack_quorum) for one in sets for count, place in enumerate(one))
 
 
-def shared_sets(ensemble: Sequence[Place | None], replica: int, write_quorum: int, place: Place) -> tuple[int, int]:
-    """Returns how many write sets of the replica slot have another member in this rack, and on this host."""
+def crowding_in_slot(
+    ensemble: Sequence[Place | None], replica: int, write_quorum: int, ack_quorum: int, place: Place
+) -> Crowding:
+    """Returns the total crowding of a bookie in the write sets of the replica slot."""
     others = tuple(None if slot == replica else one for slot, one in enumerate(ensemble))
+    if write_quorum >= len(ensemble):
+        return crowding(place, others, ack_quorum)
     sets = write_sets(others, write_quorum)
-    own = [sets[(replica - back) % len(sets)] for back in range(write_quorum)]
-    return sum(any(one and one[0] == place[0] for one in members) for members in own), sum(place in one for one in own)
+    return total(crowding(place, sets[(replica - back) % len(sets)], ack_quorum) for back in range(write_quorum))
 
 
 @lru_cache(maxsize=4096)
-def improved(places: tuple[Place, ...], write_quorum: int, spares: frozenset[Place]) -> tuple[Place, ...] | None:
+def improved(
+    places: tuple[Place, ...], write_quorum: int, ack_quorum: int, spares: frozenset[Place]
+) -> tuple[Place, ...] | None:
     """Returns the best arrangement that one change reaches, or None if none is better.
 
     `spares` has the places of the bookies that could replace a member.
     """
-    if (before := repeats(places, write_quorum)) == (0, 0):
+    if (before := repeats(places, write_quorum, ack_quorum)) == (0, 0):
         return None
-    best = min(_changes(places, spares), key=lambda one: repeats(one, write_quorum), default=places)
-    return best if repeats(best, write_quorum) < before else None
+    best = min(_changes(places, spares), key=lambda one: repeats(one, write_quorum, ack_quorum), default=places)
+    return best if repeats(best, write_quorum, ack_quorum) < before else None
 
 
 def _changes(places: tuple[Place, ...], spares: Collection[Place]) -> Iterator[tuple[Place, ...]]:

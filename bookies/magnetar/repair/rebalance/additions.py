@@ -3,8 +3,8 @@
 Adding a copy is a move whose source is NEW_COPY. The rules are:
 
 1. All ledgers with one copy get their second before any ledger gets its third, and so on.
-2. The target is in the rack with the fewest members, there on the host with the fewest, and has the emptiest disk.
-   It is a cordoned bookie only if no other has room.
+2. Of the bookies with room, the target shares the least with the members (see `ledger/placement/domains.py`). Among
+   those, it is cordoned only if all are, and has the emptiest disk.
 3. The target must not be in any fragment yet, because all fragments of a ledger have the same number of members. If
    replaced bookies have left every possible target in some fragment, an ordinary move first frees one of them.
 4. A ledger that gets a copy makes no other move in the same plan.
@@ -66,13 +66,18 @@ class Additions:
             self._freed.add(record.ledger_id)
             record = self._make(record, move)
         outsiders = self._outsiders(record)
-        fitting = layout.preferred([bookie for bookie in outsiders if record.length <= layout.nodes[bookie].room])
+        fitting = [bookie for bookie in outsiders if record.length <= layout.nodes[bookie].room]
         if not fitting:
             is_partly_freed = record.ledger_id in self._freed and len(record.bookies()) > record.ensemble_size
             self.lacking[NO_SPACE if outsiders else LIMIT if is_partly_freed else NO_BOOKIE] += 1
             return None
         members, unit = self._members(record) & layout.staying, layout.unit(record.length)
-        target = min(fitting, key=lambda bookie: (layout.crowding(bookie, members), layout.nodes[bookie].fill(unit)))
+
+        def rank(bookie: int) -> tuple[float, ...]:
+            crowding = layout.crowding(bookie, members, wanted.ack_quorum)
+            return *crowding, layout.is_cordoned(bookie), layout.nodes[bookie].fill(unit)
+
+        target = min(fitting, key=rank)
         return self._make(record, CopyMove(record.ledger_id, NEW_COPY, layout.nodes[target].name, 0, wanted=wanted))
 
     def _members(self, record: LedgerRecord) -> int:

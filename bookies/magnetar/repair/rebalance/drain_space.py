@@ -3,11 +3,12 @@
 Pure: this module does no I/O.
 """
 
+from collections import Counter
 from collections.abc import Collection
 from dataclasses import dataclass, replace
 
 from magnetar.metadata.model.records import BookieState, Goal
-from magnetar.repair.rebalance.layout import mask_of, members_of
+from magnetar.repair.rebalance.layout import Segment, mask_of, members_of
 from magnetar.repair.rebalance.required_moves import evacuate
 from magnetar.repair.rebalance.snapshot import LedgerSnapshot
 from magnetar.repair.rebalance.survey import Survey
@@ -20,8 +21,8 @@ class DrainSpace:
     Attributes:
         short_bytes: The size of the copies for which no disk has room.
         fullest: The used fraction and the id of the fullest bookie that receives copies.
-        crowded: The number of ledgers that would span fewer racks.
-        on_fewer_hosts: The number of ledgers that would span fewer hosts.
+        crowded: The number of ledgers that would span fewer racks, or have an ack quorum in one.
+        on_fewer_hosts: The number of ledgers that would span fewer hosts, or have an ack quorum on one.
         too_wide: The number of ledgers that need more bookies than remain.
     """
 
@@ -51,12 +52,12 @@ def drain_space(snapshot: LedgerSnapshot, leaving: Collection[str]) -> DrainSpac
     short_bytes += max(0, sum(snapshot.open_bytes.get(name, 0) for name in leaving) - room)
     fills = [(node.fill(), node.name) for node in staying if node.load and bookies[node.name].disk_total_bytes]
 
-    def racks(members: tuple[int, ...]) -> int:
-        return len({layout.nodes[bookie].rack for bookie in members})
-
-    def hosts(members: tuple[int, ...]) -> int:
-        return len({bookies[layout.nodes[bookie].name].host for bookie in members})
+    def spread(segment: Segment, members: tuple[int, ...], kind: str) -> tuple[int, bool]:
+        sizes = Counter(getattr(bookies[layout.nodes[bookie].name], kind) for bookie in members)
+        return len(sizes), max(sizes.values()) < segment.ack_quorum
 
     moved = [segment for segment in layout.touched if not segment.pieces]
-    crowded, on_fewer_hosts = (sum(count(one.at) < count(one.origin) for one in moved) for count in (racks, hosts))
+    crowded, on_fewer_hosts = (
+        sum(spread(one, one.at, kind) < spread(one, one.origin, kind) for one in moved) for kind in ("rack", "host")
+    )
     return DrainSpace(short_bytes, max(fills, default=(0.0, "")), crowded, on_fewer_hosts, too_wide)

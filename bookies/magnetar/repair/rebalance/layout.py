@@ -11,6 +11,8 @@ Pure: this module does no I/O.
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field
 
+from magnetar.ledger.placement.domains import Crowding, rack_level, total
+
 Piece = tuple[tuple[int, ...], int]
 """A write set of a segment: the positions of its members in `Segment.at`, and the bytes that each of them stores."""
 
@@ -34,6 +36,7 @@ class Segment:
     at: tuple[int, ...]
     sizes: tuple[int, ...]
     eligible: int
+    ack_quorum: int
     rack_members_max: int
     pieces: tuple[Piece, ...]
     is_striped: bool = False
@@ -90,7 +93,7 @@ class Layout:
         bytes_left: How many more bytes the plan may move.
         moves_left: How many more moves the plan may have.
         touched: The segments that were relocated, in order.
-        cordoned: The bookies that receive only copies that have to be made and fit nowhere else.
+        cordoned: The bookies that receive only copies that have to be made and have no equally good place.
     """
 
     nodes: list[Node]
@@ -119,7 +122,7 @@ class Layout:
 
     def targets(self, segment: Segment, source: int, *, keep_racks: bool = True, with_cordoned: bool = False) -> int:
         """Returns the bookies to which the copy may move without breaking a rule about copies, racks or hosts."""
-        nodes, origin = self.nodes, mask_of(segment.origin)
+        nodes, origin, quorum = self.nodes, mask_of(segment.origin), segment.ack_quorum
         eligible = segment.eligible if with_cordoned else segment.eligible & ~self.cordoned
         if segment.pieces:
             allowed = eligible & ~origin | 1 << segment.origin[segment.at.index(source)]
@@ -129,25 +132,36 @@ class Layout:
             if source not in members:
                 continue
             racks = [nodes[member].rack for member in members if member != source]
-            is_alone = keep_racks and nodes[source].rack not in racks
+            own = rack_level(racks.count(nodes[source].rack), quorum)
             for rack in racks:
-                if is_alone or 0 < segment.rack_members_max <= racks.count(rack):
+                count = racks.count(rack)
+                if (keep_racks and rack_level(count, quorum) > own) or 0 < segment.rack_members_max <= count:
                     allowed &= ~rack
             if keep_racks and nodes[source].host:
                 hosts = [nodes[member].host for member in members if member != source]
-                for host in hosts:
-                    if hosts.count(host) > hosts.count(nodes[source].host):
+                before = own, hosts.count(nodes[source].host)
+                for rack, host in zip(racks, hosts, strict=True):
+                    if (rack_level(racks.count(rack), quorum), hosts.count(host)) > before:
                         allowed &= ~host
         return allowed & self.staying & ~mask_of(segment.at)
 
-    def preferred(self, bookies: list[int]) -> list[int]:
-        """Returns the bookies that are not cordoned, or all of them if there is no other."""
-        return [bookie for bookie in bookies if not self.cordoned >> bookie & 1] or bookies
+    def is_cordoned(self, bookie: int) -> bool:
+        return bool(self.cordoned >> bookie & 1)
 
-    def crowding(self, bookie: int, others: int) -> tuple[int, int]:
+    def sharing(self, bookie: int, others: int) -> tuple[int, int]:
         """Returns how many of the other bookies are in the bookie's rack, and how many are on its host."""
         node = self.nodes[bookie]
         return (others & node.rack).bit_count(), (others & node.host).bit_count()
+
+    def crowding(self, bookie: int, others: int, ack_quorum: int) -> Crowding:
+        """Returns the bookie's crowding among the other members of a write set."""
+        in_rack, on_host = self.sharing(bookie, others)
+        return rack_level(in_rack, ack_quorum), on_host
+
+    def crowding_after(self, segment: Segment, source: int, target: int) -> Crowding:
+        """Returns the total crowding of the target in the source's write sets, among the members that stay."""
+        others = (mask_of(one) & self.staying & ~(1 << source) for one in segment.ensembles() if source in one)
+        return total(self.crowding(target, some, segment.ack_quorum) for some in others)
 
     def fits(self, segment: Segment, source: int, target: int) -> bool:
         """Returns whether the target's disk and the plan's limits allow the move."""
@@ -194,11 +208,11 @@ class Layout:
                 pairs.append((source, target))
         origin = mask_of(segment.origin)
         for bookies in (sources, targets):
-            bookies.sort(key=lambda bookie: self.crowding(bookie, origin), reverse=True)
+            bookies.sort(key=lambda bookie: self.sharing(bookie, origin), reverse=True)
         return [*pairs, *zip(sources, targets, strict=True)]
 
     def ordered_moves(self, segment: Segment) -> list[tuple[int, int]]:
-        """Returns the moves of a segment without pieces, in an order in which none of them crowds a host.
+        """Returns the moves of a segment without pieces, in an order in which none of them adds crowding.
 
         Moves that fit into no such order are undone. Moves off a bookie that leaves are always allowed.
         """
@@ -206,7 +220,7 @@ class Layout:
 
         def is_allowed(move: tuple[int, int]) -> bool:
             others = members & self.staying & ~(1 << move[0])
-            before, after = (self.crowding(bookie, others)[1] for bookie in move)
+            before, after = (self.crowding(bookie, others, segment.ack_quorum) for bookie in move)
             return after <= before or not self.staying >> move[0] & 1
 
         while move := next(filter(is_allowed, left), None):

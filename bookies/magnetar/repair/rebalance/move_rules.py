@@ -6,8 +6,9 @@ Pure: this module does no I/O.
 from collections import Counter
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 
-from magnetar.ledger.placement.ensemble import gains_rack, loses_rack
+from magnetar.ledger.placement.domains import gains_rack, loses_rack
 from magnetar.metadata.model.racks import with_racks
 from magnetar.metadata.model.records import NEW_COPY, VACANT, BookieState, CopyMove, LedgerRecord, Replicas
 from magnetar.metadata.txns.copies import fragments_to_fill, moved
@@ -29,7 +30,7 @@ AMPLE_FREE_SHARE = 0.25
 def target_objection(snapshot: LedgerSnapshot, target: str, *, is_required: bool = False) -> str:
     """Returns why the bookie must not receive a copy, or an empty string if it may.
 
-    `is_required` says that the copy is needed for a drain or a policy, so that a cordoned bookie may receive it.
+    `is_required` says that the copy is needed for a drain, a policy or the spread, so a cordoned bookie may get it.
     """
     bookie = snapshot.bookies.get(target)
     if bookie is None:
@@ -44,13 +45,14 @@ def target_objection(snapshot: LedgerSnapshot, target: str, *, is_required: bool
 
 
 def cordon_objection(snapshot: LedgerSnapshot, record: LedgerRecord, move: CopyMove) -> str:
-    """Returns an objection if the target is cordoned, and another bookie could easily take the copy."""
+    """Returns an objection if the target is cordoned, and another bookie would be as good a place for the copy."""
     if not snapshot.bookies[move.target].cordoned:
         return ""
+    crowding = partial(snapshot.hosts.crowding_after, record, move.source)
     for name, other in snapshot.bookies.items():
         if other.cordoned or name in record.roles() or room_bytes(other, 0, AMPLE_FREE_SHARE) < move.size_bytes:
             continue
-        if not objection(snapshot, record, move.source, name, move.wanted):
+        if not objection(snapshot, record, move.source, name, move.wanted) and crowding(name) <= crowding(move.target):
             return f"{move.target} is cordoned"
     return ""
 
@@ -63,17 +65,15 @@ def objection(
     `wanted` has the replicas of the topic's policy if the move serves to add a copy (see `additions.py`).
     """
     is_short = wanted is not None and record.write_quorum < wanted.write_quorum
-    is_required = is_short or source == NEW_COPY or source in snapshot.draining
+    racks, hosts = _racks(snapshot, record, target), snapshot.hosts
+    spreads = target in racks and (gains_rack(record, source, target, racks) or hosts.spreads(record, source, target))
+    is_required = spreads or is_short or source == NEW_COPY or source in snapshot.draining
     if refusal := target_objection(snapshot, target, is_required=is_required):
         return refusal
-    racks = _racks(snapshot, record, target)
     if source == NEW_COPY:
         return _objection_to_copy(with_racks(record, racks, target), target) if is_short else _ENOUGH
-    hosts = snapshot.hosts
     if target in record.roles() and not (
-        gains_rack(record, source, target, racks)
-        or hosts.spreads(record, source, target)
-        or (is_short and fragments_to_fill(with_racks(record, racks, target), source, target))
+        spreads or (is_short and fragments_to_fill(with_racks(record, racks, target), source, target))
     ):
         return f"{target} already has a copy of it"
     if source not in record.bookies():

@@ -13,11 +13,10 @@ Every plan follows these rules:
 
 1. A move transfers one member's copy to another bookie. No copy moves twice, and no bookie ever holds two copies of an
    entry.
-2. No fragment ends up above the rack limit of strict placement, or in fewer racks than before unless a drain leaves no
-   other choice. As in placement, bookies without a rack count as one rack. Except in a drain, no copy moves to a host
-   that has more copies of its fragment.
+2. No fragment ends up above the rack limit of strict placement. Except in a drain, no copy moves to where it shares
+   more with the other members (see `ledger/placement/domains.py`).
 3. The target is writable and reachable, is not draining, and has room for the copy (see `space.py`).
-   A cordoned bookie receives only the copies of drains and policies that fit nowhere else. It is a source like any
+   A cordoned bookie receives only the copies of step 2 that have no equally good place. It is a source like any
    other, so it keeps its data unless it is fuller than the rest.
 4. A ledger is left to repair if it is being copied, lacks a copy, or has a copy on a bookie that is already draining.
 
@@ -226,7 +225,7 @@ class Draft:
             yield f"{not_reached(name, brokers)}, so it receives nothing: check its address and the firewall"
         if cordoned := [layout.nodes[bookie].name for bookie in members_of(layout.cordoned & layout.staying)]:
             names = f"{len(cordoned)} bookies" if len(cordoned) > REASONS_MAX else ", ".join(cordoned)
-            yield f"cordoned bookies receive only the required copies that fit nowhere else ({names})"
+            yield f"cordoned bookies receive only the required copies that have no equally good place ({names})"
         for why, count in survey.busy.most_common(REASONS_MAX):
             yield f"skipped {number_of(count, 'segment')} because {why}"
         if survey.incomplete:

@@ -6,12 +6,12 @@ Pure: this module does no I/O.
 """
 
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 
-from magnetar.ledger.placement.ensemble import gains_rack, lacks_racks
-from magnetar.metadata.model.hosts import is_better
+from magnetar.ledger.placement.domains import better_racks, gains_rack, spreads_host
+from magnetar.ledger.placement.ensemble import lacks_racks
 from magnetar.metadata.model.records import CopyMove, LedgerRecord
 from magnetar.repair.rebalance.layout import Layout, Segment, mask_of, members_of
 from magnetar.repair.rebalance.move_rules import after_move, objection, target_objection
@@ -29,7 +29,7 @@ def evacuate(layout: Layout, *, may_crowd: bool) -> int:
     Segments with many copies go first, because they have the fewest possible targets.
 
     Args:
-        may_crowd: Whether a lack of room in the other racks is enough reason for that, or for a cordoned target.
+        may_crowd: Whether a lack of room in the best places is enough reason for that, or for a cordoned target.
             Otherwise the copy stays.
     """
     nodes, unplaced_bytes = layout.nodes, 0
@@ -39,33 +39,31 @@ def evacuate(layout: Layout, *, may_crowd: bool) -> int:
             size_bytes = segment.size_on(source)
             if layout.moves_left <= 0:
                 return unplaced_bytes
-            allowed = list(members_of(layout.targets(segment, source, keep_racks=False, with_cordoned=True)))
-            together = layout.staying & mask_of([b for one in segment.ensembles() if source in one for b in one])
-            used = {nodes[bookie].rack for bookie in members_of(together)}
-            if not may_crowd:
-                allowed = layout.preferred(allowed)
-                allowed = [bookie for bookie in allowed if nodes[bookie].rack not in used] or allowed
-            fitting = layout.preferred([bookie for bookie in allowed if size_bytes <= nodes[bookie].room])
+            targets = members_of(layout.targets(segment, source, keep_racks=False, with_cordoned=True))
+            ranks = {one: (layout.crowding_after(segment, source, one), layout.is_cordoned(one)) for one in targets}
+            best = min(ranks.values(), default=None)
+            fitting = [one for one in ranks if size_bytes <= nodes[one].room and (may_crowd or ranks[one] == best)]
             if not fitting:
-                unplaced_bytes += size_bytes if allowed else 0
+                unplaced_bytes += size_bytes if ranks else 0
                 continue
-            layout.relocate(segment, source, min(fitting, key=partial(_rank, layout, segment, source, together)))
+            _, _, target = min((ranks[one], _fills(layout, segment, source, one), one) for one in fitting)
+            layout.relocate(segment, source, target)
     return unplaced_bytes
 
 
-def _rank(layout: Layout, segment: Segment, source: int, together: int, target: int) -> tuple[int, int, float, float]:
-    """Orders the targets of a copy, the best first. `together` has the bookies that share a write set with it."""
+def _fills(layout: Layout, segment: Segment, source: int, target: int) -> tuple[float, float]:
+    """Orders equally good targets of a copy, the emptiest first."""
     node = layout.nodes[target]
-    fill, on_host = node.fill(layout.unit(segment.size_on(source))), layout.crowding(target, together)[1]
+    fill = node.fill(layout.unit(segment.size_on(source)))
     if not segment.is_striped:
-        return bool(together & node.rack), on_host, fill, fill
-    shared = sum(bool(mask_of(one) & together & node.rack) for one in segment.ensembles() if source in one)
+        return fill, fill
+    together = layout.staying & mask_of([bookie for one in segment.ensembles() if source in one for bookie in one])
     # Once two striped copies share a rack, moving either out can cost another write set a rack. Both disks thus count.
-    return shared, on_host, max([fill, *(layout.nodes[one].fill() for one in members_of(together & node.rack))]), fill
+    return max([fill, *(layout.nodes[one].fill() for one in members_of(together & node.rack))]), fill
 
 
 class Spreading:
-    """Spreads each fragment over as many racks as it has members, or as the cluster has, and then over the hosts.
+    """Spreads each fragment over the racks, and then over the hosts (see `ledger/placement/domains.py`).
 
     Attributes:
         gained: The number of moves that add a rack.
@@ -89,11 +87,12 @@ class Spreading:
         self.fixed_moves: list[CopyMove] = []
 
     def run(self) -> None:
-        layout, racks = self._layout, set(self._racks.values())
-        named_racks = len(racks - {""})
-        for segment in layout.segments if len(racks) > 1 or self._hosts.matter else ():
+        layout, nodes = self._layout, self._nodes
+        sizes = Counter(nodes[bookie].rack for bookie in members_of(layout.staying))
+        named = Counter(nodes[bookie].rack for bookie in members_of(layout.staying) if self._racks[nodes[bookie].name])
+        for segment in layout.segments if len(sizes) > 1 or self._hosts.matter else ():
             gained = self.gained, self.gained_hosts
-            lacking = self._spread(segment, named_racks if segment.rack_members_max else len(racks))
+            lacking = self._spread(segment, named if segment.rack_members_max else sizes)
             sharing = self._spread_over_hosts(segment) if self._hosts.matter else ""
             if (lacking or sharing) and segment.pieces and not mask_of(segment.origin) & ~layout.staying:
                 for old, new in layout.moves_of(segment):
@@ -115,33 +114,39 @@ class Spreading:
         fragments = (replace(one, bookies=tuple(names.get(n, n) for n in one.bookies)) for one in record.fragments)
         return replace(record, fragments=tuple(fragments))
 
-    def _spread(self, segment: Segment, racks: int) -> str:
+    def _spread(self, segment: Segment, sizes: Mapping[int, int]) -> str:
         """Returns why the segment cannot span enough racks, or "" once it does."""
         for position in range(len(segment.pieces) or 1):
             while True:
                 members = segment.ensembles()[position]
-                if len({self._nodes[bookie].rack for bookie in members}) >= min(len(members), racks):
+                racks = better_racks([self._nodes[bookie].rack for bookie in members], sizes, segment.ack_quorum)
+                if not racks:
                     break
-                if reason := self._add_rack(segment, members):
+                if reason := self._add_rack(segment, members, sum(racks)):
                     return reason
                 self.gained += 1
         return ""
 
-    def _add_rack(self, segment: Segment, members: Sequence[int]) -> str:
-        """Moves the copy of a member that shares its rack to a rack without members, or returns why it cannot."""
-        layout, nodes = self._layout, self._nodes
-        used, size_bytes = [nodes[bookie].rack for bookie in members], max(segment.sizes)
-        sharing = [bookie for bookie in members if used.count(nodes[bookie].rack) > 1]
-        targets = [bookie for bookie in members_of(layout.staying) if nodes[bookie].rack not in used]
-        targets = sorted(layout.preferred(targets), key=lambda bookie: nodes[bookie].fill(layout.unit(size_bytes)))
-        on_host = {bookie: layout.crowding(bookie, mask_of(members))[1] for bookie in sharing}
-        for source in sorted(sharing, key=lambda b: (b in segment.origin, -on_host[b], -nodes[b].fill())):
-            allowed = layout.targets(segment, source)
+    def _add_rack(self, segment: Segment, members: Sequence[int], better: int) -> str:
+        """Moves the copy of a member that shares its rack to one of the `better` bookies, or returns why it cannot."""
+        layout, nodes, quorum = self._layout, self._nodes, segment.ack_quorum
+        used, size_bytes = mask_of(members), max(segment.sizes)
+        before = {bookie: layout.crowding(bookie, used & ~(1 << bookie), quorum) for bookie in members}
+        after = {
+            bookie: layout.crowding(bookie, used, quorum) for bookie in members_of(better & layout.staying & ~used)
+        }
+        targets = sorted(after, key=lambda b: (after[b], layout.is_cordoned(b), nodes[b].fill(layout.unit(size_bytes))))
+        for source in sorted(members, key=lambda b: (b in segment.origin, -before[b][1], -nodes[b].fill())):
+            allowed = layout.targets(segment, source, with_cordoned=True)
             for target in targets:
-                if allowed >> target & 1 and layout.fits(segment, source, target):
+                if (
+                    after[target][0] < before[source][0]
+                    and allowed >> target & 1
+                    and layout.fits(segment, source, target)
+                ):
                     layout.relocate(segment, source, target)
                     return ""
-        refusal = target_objection(self._survey.snapshot, nodes[targets[0]].name)
+        refusal = target_objection(self._survey.snapshot, nodes[targets[0]].name, is_required=True)
         return self._limit(targets[0], size_bytes) or refusal or (_FRAGMENTS if segment.pieces else _STRICT)
 
     def _spread_over_hosts(self, segment: Segment) -> str:
@@ -150,13 +155,14 @@ class Spreading:
         for position in range(len(segment.pieces) or 1):
             while moves := self._host_gains(segment, mask_of(segment.ensembles()[position])):
                 for source, target in moves:
-                    if layout.fits(segment, source, target) and layout.targets(segment, source) >> target & 1:
+                    allowed = layout.targets(segment, source, with_cordoned=True)
+                    if layout.fits(segment, source, target) and allowed >> target & 1:
                         layout.relocate(segment, source, target)
                         self.gained_hosts += 1
                         break
                 else:
                     target = moves[0][1]
-                    refusal = target_objection(self._survey.snapshot, self._nodes[target].name)
+                    refusal = target_objection(self._survey.snapshot, self._nodes[target].name, is_required=True)
                     fallback = _FRAGMENTS if segment.pieces else _STRICT
                     return refusal or self._limit(target, max(segment.sizes)) or fallback
         return ""
@@ -167,13 +173,12 @@ class Spreading:
         unit = layout.unit(max(segment.sizes))
         for source in members_of(members & layout.staying):
             others = members & layout.staying & ~(1 << source)
-            before = layout.crowding(source, others)
+            before = layout.crowding(source, others, segment.ack_quorum)
             for target in members_of(layout.staying & ~members & ~nodes[source].host if before[1] else 0):
-                if is_better(before, after := layout.crowding(target, others)):
-                    cost = segment.cost(source, target)
-                    found.append(
-                        (after[1] - before[1], cost, nodes[target].fill(unit), -nodes[source].fill(), source, target)
-                    )
+                if spreads_host(before, after := layout.crowding(target, others, segment.ack_quorum)):
+                    gain = after[0] - before[0], after[1] - before[1]
+                    costs = layout.is_cordoned(target), segment.cost(source, target), nodes[target].fill(unit)
+                    found.append((gain, costs, -nodes[source].fill(), source, target))
         return [move[-2:] for move in sorted(found)]
 
     def _limit(self, target: int, size_bytes: int) -> str:
@@ -214,6 +219,9 @@ class Spreading:
         gains = partial(gains_rack, racks=self._racks) if for_racks else self._hosts.spreads
         fills = {node.name: node.fill() for node in self._nodes}
         names = sorted((name for name in self._racks if name not in involved), key=fills.__getitem__)
-        members = record.bookies()
+        members, targets = (
+            record.bookies(),
+            sorted(names, key=lambda name: self._survey.snapshot.bookies[name].cordoned),
+        )
         for source in (name for name in sorted(names, key=lambda name: -fills[name]) if name in members):
-            yield from ((source, target) for target in names if gains(record, source, target))
+            yield from ((source, target) for target in targets if gains(record, source, target))

@@ -8,7 +8,7 @@ copies each in K racks and on H hosts, the capacities are:
 |---|---|---|
 | class to rack | S | This edge carries the first copy in each rack. |
 | class to spare | (E - K) S | Only this many copies may be a rack's second or later copy. |
-| spare to rack | (limit - 1) S | Strict placement limits the copies in one rack. |
+| spare to rack | (limit - 1) S | Strict placement, or staying below an ack quorum, limits the copies in a rack. |
 | rack to host | S | This edge carries the first copy on each host. |
 | rack to its spare | (E - H) S | Only this many copies may be a host's second or later copy. |
 | that spare to host | (most - 1) S | No host gets more copies of a segment than one has now. |
@@ -31,7 +31,7 @@ from collections.abc import Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from magnetar.repair.rebalance.layout import Layout, Node, mask_of, members_of
+from magnetar.repair.rebalance.layout import Layout, Node, Segment, mask_of, members_of
 from magnetar.repair.space import UNLIMITED
 
 _Network = defaultdict[Hashable, Counter[Hashable]]
@@ -87,9 +87,9 @@ def _classes(layout: Layout) -> dict[_Rules, _Class]:
             alike[at, others, most] += layout.unit(min(segment.sizes))
         elif segment.pieces and layout.by_bytes:
             for members, (_, size_bytes) in zip(segment.ensembles(), segment.pieces, strict=True):
-                alike[mask_of(members), others, segment.rack_members_max] += size_bytes
+                alike[mask_of(members), others, _rack_limit(layout, segment, members)] += size_bytes
         else:
-            alike[at, others, segment.rack_members_max] += layout.unit(min(segment.sizes))
+            alike[at, others, _rack_limit(layout, segment, segment.at)] += layout.unit(min(segment.sizes))
     classes: defaultdict[_Rules, _Class] = defaultdict(_Class)
     for (at, others, limit), size in alike.items():
         members = list(members_of(at & layout.staying))
@@ -101,6 +101,14 @@ def _classes(layout: Layout) -> dict[_Rules, _Class]:
         for bookie in members:
             found.loads[bookie] += size
     return classes
+
+
+def _rack_limit(layout: Layout, segment: Segment, members: Sequence[int]) -> int:
+    """Returns the most members that a rack may get, or 0. With an ack quorum of two, counting racks is enough."""
+    if segment.rack_members_max or segment.ack_quorum <= 2:
+        return segment.rack_members_max
+    most = max((layout.nodes[bookie].rack & mask_of(members)).bit_count() for bookie in members)
+    return segment.ack_quorum - 1 if most < segment.ack_quorum else 0
 
 
 def _network(layout: Layout) -> _Network:

@@ -7,10 +7,10 @@ import pickle
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
+from magnetar.ledger.placement.domains import Hosts
 from magnetar.ledger.placement.ensemble import hosts_of, unreachable
 from magnetar.ledger.placement.promises import Promises
 from magnetar.metadata.model.codec import decode_ledger
-from magnetar.metadata.model.hosts import Hosts
 from magnetar.metadata.model.records import NEW_COPY, BookieRegistration, BookieState, CopyMove, LedgerRecord
 
 WAITING_FOR_COPY = "it is waiting to be copied"

@@ -120,8 +120,9 @@ class Survey:
             pieces = _pieces(record, members)
             self.irregular[record.ledger_id] = record
         is_striped, limit = bool(pieces) and len(members) == record.ensemble_size, record.rack_members_max
+        quorum = record.ack_quorum
         self.layout.segments.append(
-            Segment(record.ledger_id, record.created_us, at, at, sizes, eligible, limit, pieces, is_striped)
+            Segment(record.ledger_id, record.created_us, at, at, sizes, eligible, quorum, limit, pieces, is_striped)
         )
 
     def _add_disks(self, free_share_min: float) -> None:

@@ -19,7 +19,7 @@ from magnetar.broker.health.overview import Overview
 from magnetar.broker.health.plaintext import plain_links, plain_metadata_ports, plain_ports
 from magnetar.broker.health.record_cache import RecordCache
 from magnetar.broker.health.storage_reports import StorageReports
-from magnetar.broker.health.storage_risks import in_maintenance
+from magnetar.broker.health.storage_risks import in_maintenance, only_host_left
 from magnetar.broker.health.summaries import SimilarLedgers, Summaries
 from magnetar.broker.health.undo_window import NOT_CHOSEN, undo_window, unfinished_restores
 from magnetar.broker.stats.controlled import ControlledSubscriptions
@@ -211,8 +211,9 @@ class HealthAdmin:
                 findings.ledger(*group)
         for copy in await self._records.copy_tasks():
             findings.copy(copy.task)
+        losses = [decode_loss(item.value) async for item in self._records.under(self._keyspace.losses_prefix())]
+        findings.of_bookies += only_host_left(bookies.values(), losses)
         if findings.lost_bookies:
-            losses = [decode_loss(item.value) async for item in self._records.under(self._keyspace.losses_prefix())]
             findings.lost_since_us = {loss.bookie_id: loss.since_us for loss in losses}
         await self._held_shards.add_to(findings, sealed)
         findings.uncompacted = uncompacted

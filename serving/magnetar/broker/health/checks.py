@@ -194,12 +194,10 @@ class Findings:
     """The draining bookies with a ledger that needs more bookies than remain."""
     replications: ReplicationsInUse = field(default_factory=ReplicationsInUse)
     _racks: dict[str, str] = field(init=False)
-    _cordoned: set[str] = field(init=False)
     _rack_findings: RackFindings = field(init=False)
 
     def __post_init__(self) -> None:
         self._rack_findings = RackFindings(self.bookies.values(), self.replications)
-        self._cordoned = {name for name, bookie in self.bookies.items() if bookie.cordoned}
         self._racks = {b.bookie_id: b.rack for b in self.bookies.values() if b.state is not BookieState.DRAINING}
 
     def ledger(self, record: LedgerRecord, similar: Mapping[int, int] | None = None) -> None:
@@ -232,7 +230,7 @@ class Findings:
         if record.state is not LedgerState.CLOSED and not missing and (waits or is_lost):
             for ledger_id, shard in shards.items():
                 (self.undecided if is_lost else self.recovering).setdefault(shard, set()).add(ledger_id)
-        if record.state is LedgerState.CLOSED and lacks_racks(record, self._racks, self._cordoned):
+        if record.state is LedgerState.CLOSED and lacks_racks(record, self._racks):
             self.lacking_racks += count
         self._rack_findings.ledgers(record, shards.values())
 

@@ -3,11 +3,12 @@
 Pure: this module does no I/O.
 """
 
+from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 from operator import attrgetter
 
-from magnetar.broker.health.storage_risks import confirms_alone
 from magnetar.catalog.placement import CLUSTER
+from magnetar.ledger.placement.domains import rack_level
 from magnetar.ledger.placement.ensemble import members_possible
 from magnetar.ledger.placement.replication import Replication
 from magnetar.metadata.model.records import BookieRegistration, BookieState
@@ -28,7 +29,7 @@ def cordon_notices(
 def cordon_drawbacks(
     bookies: Iterable[BookieRegistration], cordoned: Collection[str], scopes: Mapping[Replication, str]
 ) -> list[str]:
-    """Returns one warning of each kind if the cordons leave too few bookies, racks or hosts for some policy."""
+    """Returns one warning of each kind if the cordons leave too few bookies, racks or hosts to take effect."""
     writable = [one for one in bookies if one.state is BookieState.WRITABLE]
     others = [one for one in writable if one.bookie_id not in cordoned]
     found: dict[str, str] = {}
@@ -44,14 +45,18 @@ def cordon_drawbacks(
                 )
             continue
         for kind in ("rack", "host"):
-            place_of = attrgetter(kind)
-            if (places := len(set(map(place_of, others)))) < min(size, len(set(map(place_of, writable)))):
-                is_at_risk = wanted.replicas.ack_quorum > 1 and confirms_alone(others, wanted.replicas, place_of)
-                risk = f", and the loss of one {kind} can lose messages" if is_at_risk else ""
+            if _crowding(others, wanted, kind) > _crowding(writable, wanted, kind):
                 found.setdefault(
                     kind,
-                    f"{segments} span only {number_of(places, kind)} without the cordoned bookies{risk}: add a bookie "
-                    f"or end a cordon",
+                    f"cordoned bookies still receive data, because {segments} would span fewer {kind}s without them: "
+                    f"start a bookie {'in' if kind == 'rack' else 'on'} another {kind}, or drain them",
                 )
                 break
     return list(found.values())
+
+
+def _crowding(bookies: Iterable[BookieRegistration], wanted: Replication, kind: str) -> list[int]:
+    """Returns how much the members of a well-spread ensemble of these bookies share racks, or hosts."""
+    sizes, replicas = Counter(map(attrgetter(kind), bookies)).values(), wanted.replicas
+    counts = sorted(others for size in sizes for others in range(size))[: replicas.ensemble_size]
+    return [rack_level(others, replicas.ack_quorum) for others in counts] if kind == "rack" else counts

@@ -16,12 +16,15 @@ from magnetar.metadata.model.records import (
     BookieState,
     LedgerRecord,
     LedgerState,
+    Loss,
     RepairSettings,
     Replicas,
     write_sets,
 )
 from magnetar.node.wording import number_of
 from magnetar.repair.space import shortage_without_one
+
+NAMED_BOOKIES_MAX = 5
 
 
 class StorageRisks:
@@ -48,26 +51,18 @@ class StorageRisks:
 
     def _quorums_on_one_host(self) -> list[str]:
         """Nothing is reported for a single host or an ack quorum of 1, where no protection can be expected."""
-        writable = [one for one in self._bookies.values() if one.state is BookieState.WRITABLE]
-        hosts = len({one.host for one in writable})
-        # Within a rack, placement passes over the bookies that are nearly full or unreachable.
-        racks = {one.rack for one in writable if one.bookie_id in self.hosts.targets}
-        chosen = [one for one in writable if one.bookie_id in self.hosts.targets or one.rack not in racks]
+        usable = [self._bookies[name] for name in self.hosts.targets]
+        hosts = len({one.host for one in usable})
         found = []
         for wanted, scope in self._in_use.scopes.items():
-            if hosts < 2 or (replicas := wanted.replicas).ack_quorum < 2:
-                continue
-            if confirms_alone(writable, replicas, attrgetter("host")):
-                remedy = "add a bookie on another host"
-            elif confirms_alone(chosen, replicas, attrgetter("host")):
-                kinds = "cordoned, 90 % full" if any(one.cordoned for one in writable) else "90 % full"
-                remedy = f"new segments avoid the bookies that are {kinds} or unreachable, see `magnetar bookies list`"
-            else:
-                continue
-            found.append(
-                f"one host alone can confirm messages of {scope}, so the loss of that host can lose them: {remedy} "
-                f"(replicas=`{replicas}` hosts=`{hosts}`)"
-            )
+            replicas = wanted.replicas
+            if hosts > 1 and replicas.ack_quorum > 1 and confirms_alone(usable, replicas, attrgetter("host")):
+                is_striped = replicas.ensemble_size > replicas.write_quorum
+                risk = "can lose confirmed messages" if is_striped else "stops their shards until you accept a loss"
+                found.append(
+                    f"one host holds an ack quorum of the open segments of {scope}, so the loss of that host {risk}: "
+                    f"add a bookie on another host (replicas=`{replicas}` hosts=`{hosts}`)"
+                )
         return found
 
     def _shortage(self) -> list[str]:
@@ -100,6 +95,23 @@ def confirms_alone(
         return any(max(Counter(members).values()) >= replicas.ack_quorum for members in sets)
     sizes = Counter(map(place_of, bookies)).values()
     return sum(min(size, replicas.ack_quorum - 1) for size in sizes) < min(replicas.ensemble_size, len(bookies))
+
+
+def only_host_left(bookies: Collection[BookieRegistration], losses: Collection[Loss]) -> list[str]:
+    """Returns a notice if messages are confirmed on one host, because no bookie of the other hosts can be used."""
+    targets = hosts_of(bookies).targets
+    usable = [one for one in bookies if one.bookie_id in targets]
+    if len(usable) < 2 or len(hosts := {one.host for one in usable}) > 1:
+        return []
+    machines = {one.address.rpartition(":")[0] for one in usable}
+    away = {one.bookie_id for one in bookies if one.host not in hosts and one.state is not BookieState.DRAINING}
+    away.update(loss.bookie_id for loss in losses if loss.address and loss.address.rpartition(":")[0] not in machines)
+    if not away:
+        return []
+    return [
+        f"host {usable[0].host} confirms messages alone, so its loss can lose them: bring back a bookie on another "
+        f"host (unusable=`{', '.join(sorted(away)[:NAMED_BOOKIES_MAX])}`)"
+    ]
 
 
 def in_maintenance(settings: RepairSettings, now_us: int) -> list[str]:
