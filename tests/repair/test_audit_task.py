@@ -410,7 +410,8 @@ async def test_repair_begins_with_the_ledgers_that_have_the_fewest_copies_left(w
     assert len(await world.tasks()) < 40
 
 
-async def test_a_damaged_topic_record_does_not_keep_a_sweep_from_filling_vacant_slots(world: RepairWorld) -> None:
+async def test_a_damaged_topic_record_does_not_keep_a_sweep_from_filling_vacant_slots(world, monkeypatch) -> None:
+    monkeypatch.setattr("magnetar.repair.replicator.UNREPLICATED_DELAY_US", 0)
     await world.start("abc")
     await world.put_ledger(closed_ledger(1, 30, (0, ("a", "b", VACANT))))
     await world.store.txn([], [Put(world.keyspace.topics_prefix() + "public/default/damaged", b"\xff")])
