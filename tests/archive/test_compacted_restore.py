@@ -3,7 +3,7 @@
 import pytest
 from archive.archived_cluster import ArchivedCluster, payloads
 
-from magnetar.client import OrderRefused
+from magnetar.client import OperationRefused
 from magnetar.metadata.cluster.backup_task import BackupError
 
 pytestmark = pytest.mark.slow
@@ -32,5 +32,5 @@ async def test_a_topic_with_archived_messages_cannot_be_compacted(cluster: Archi
     await cluster.create()
     await cluster.publish(2)
     await cluster.admin.tier.offload("orders", wait=True)
-    with pytest.raises(OrderRefused, match="archived messages cannot be compacted"):
+    with pytest.raises(OperationRefused, match="archived messages cannot be compacted"):
         await cluster.admin.topics.policy("orders", cleanup="compact")

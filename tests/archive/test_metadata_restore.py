@@ -6,7 +6,7 @@ import pytest
 from archive.archived_cluster import ArchivedCluster, flip, payloads
 from prometheus_client import CollectorRegistry
 
-from magnetar.client import EARLIEST, ArchiveDamaged, OrderRefused
+from magnetar.client import EARLIEST, ArchiveDamaged, OperationRefused
 from magnetar.metadata.cluster.backup import SKIP_AGAIN_US
 from magnetar.metadata.cluster.backup_task import BackupError, restore
 from magnetar.metadata.model.records import IDS_SKIPPED
@@ -60,7 +60,7 @@ async def test_evicted_messages_are_restored(cluster: ArchivedCluster, before: i
     for item in (await cluster.store.range(cluster.keyspace.root)).items:
         kind, parts = cluster.keyspace.parse(item.key)
         assert kind.name not in ("LEDGER", "SHARD_LEDGER", "INDEX") or parts[-1] not in evicted
-    with pytest.raises(OrderRefused, match="--take-over"):
+    with pytest.raises(OperationRefused, match="--take-over"):
         await cluster.admin.tier.offload("orders")
     assert cluster.files() == files, "a rehearsal must not write to the store"
     await assert_continues(cluster)

@@ -9,7 +9,7 @@ from google.protobuf.api_pb2 import Mixin
 
 from magnetar.archive import list_topics, open_topic
 from magnetar.catalog.partitions import partition_shards
-from magnetar.client import EARLIEST, AlreadyExists, ArchiveDamaged, OrderRefused, Schema, TopicNotFound
+from magnetar.client import EARLIEST, AlreadyExists, ArchiveDamaged, OperationRefused, Schema, TopicNotFound
 from magnetar.metadata.model.schema_records import SchemaRecord, SchemaReference, SchemaType
 from magnetar.node.authorization import Caller
 from magnetar.node.rpc import Context
@@ -102,7 +102,7 @@ async def test_a_restore_stays_hidden_and_continues_after_each_lost_response(
 
     monkeypatch.setattr(empty.broker.tier.access, "create", losing_response)
     for _ in range(len(archived.objects()) + 1):
-        with pytest.raises(OrderRefused, match="the response was lost"):
+        with pytest.raises(OperationRefused, match="the response was lost"):
             await empty.admin.tier.restore(archived.tier, "orders")
         await empty.broker.tier.sweeper.sweep()
     assert list(await empty.admin.topics.list()) == []
@@ -110,7 +110,7 @@ async def test_a_restore_stays_hidden_and_continues_after_each_lost_response(
         await empty.rows()
     with pytest.raises(TopicNotFound, match="being restored"):
         await empty.publish(1)
-    with pytest.raises(OrderRefused, match="another source"):
+    with pytest.raises(OperationRefused, match="another source"):
         await empty.admin.tier.restore(archived.tier, "other", as_topic="orders")
     await empty.admin.tier.restore(archived.tier, "orders")
     assert payloads(await empty.rows()) == archived.sent
@@ -138,7 +138,7 @@ async def test_a_stalled_restore_is_fenced(
     )
     await empty.publish(1)
     released.set()
-    with pytest.raises(OrderRefused, match="another request"):
+    with pytest.raises(OperationRefused, match="another request"):
         await first
     assert payloads(await empty.rows()) == ([] if other == "delete" else archived.sent) + empty.sent
 
@@ -192,7 +192,7 @@ async def test_a_bucket_serves_readers_and_both_kinds_of_restore(
 async def test_a_paused_cluster_restores_nothing(archived: ArchivedCluster) -> None:
     await archived.admin.tier.pause()
     files = archived.files()
-    with pytest.raises(OrderRefused, match="paused"):
+    with pytest.raises(OperationRefused, match="paused"):
         await archived.admin.tier.restore(archived.tier, "orders", as_topic="copy")
     assert archived.files() == files
 
@@ -227,7 +227,7 @@ async def test_a_schema_id_with_another_meaning_is_refused(archived: ArchivedClu
     await empty.admin.schemas.register("other-value", Schema.avro('"string"'))
     await archived.publish(1)
     await archived.evict()
-    with pytest.raises(OrderRefused, match="schema_id=`1`"):
+    with pytest.raises(OperationRefused, match="schema_id=`1`"):
         await empty.admin.tier.restore(archived.tier, "orders")
     assert await empty.broker.topics.find(TOPIC) is None
 
@@ -242,5 +242,5 @@ async def test_pulsar_schemas_keep_their_versions(archived: ArchivedCluster, emp
     await empty.admin.tier.restore(archived.tier, "orders", as_topic="copy")
     assert (await schemas.version(context, "public/default/copy", 1)).schema == text
     await schemas.add(context, TOPIC, number, 1)
-    with pytest.raises(OrderRefused, match="under another name"):
+    with pytest.raises(OperationRefused, match="under another name"):
         await empty.admin.tier.restore(archived.tier, "orders")

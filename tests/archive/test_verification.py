@@ -9,7 +9,7 @@ import pytest
 from archive.archived_cluster import ArchivedCluster, flip, payloads
 
 from magnetar.broker.tier.verification import Verification
-from magnetar.client import OrderRefused
+from magnetar.client import OperationRefused
 from magnetar.tier.objects import decode_head
 from magnetar.tier.store import StoreUnavailable
 from testing.broker_world import eventually
@@ -105,7 +105,7 @@ async def test_an_interrupted_replacement_keeps_the_intact_blocks(
                 raise StoreUnavailable("no response")
 
         monkeypatch.setattr(store, "delete", lose_response)
-        with suppress(OrderRefused):
+        with suppress(OperationRefused):
             await cluster.admin.tier.verify("orders", accept_loss=True)
         await cluster.admin.tier.verify("orders", accept_loss=True)
         if not is_put_back:
@@ -135,7 +135,7 @@ async def test_an_object_that_another_verification_has_repaired_is_not_replaced(
         await handle(*arguments)
 
     monkeypatch.setattr(Verification, "_handle_damage", overtaken)
-    with suppress(OrderRefused):
+    with suppress(OperationRefused):
         await cluster.admin.tier.verify("orders", accept_loss=True)
     assert payloads(cluster.archived_rows()) == cluster.sent
     assert not list(cluster.tier.rglob("*.new"))
@@ -158,7 +158,7 @@ async def test_the_loss_of_a_ledger_is_accepted_only_if_the_archive_has_no_intac
         flip(cluster.objects()[-1], -1)
         assert (await cluster.admin.ledgers.recover(ledger, accept_loss=True)).lost_messages == 20
     else:
-        with pytest.raises(OrderRefused, match="--local-retention 0"):
+        with pytest.raises(OperationRefused, match="--local-retention 0"):
             await cluster.admin.ledgers.recover(ledger, accept_loss=True)
         [shard] = cluster.broker.served
         shard.log._appender._last_time_known = False  # A new owner does not know the time of the last message.
@@ -171,7 +171,7 @@ async def test_the_loss_of_a_ledger_is_accepted_only_if_the_archive_has_no_intac
 async def test_an_empty_mount_point_is_not_accepted_as_a_loss(archived: ArchivedCluster) -> None:
     archived.tier.rename(archived.folder / "unmounted")
     archived.tier.mkdir()
-    with pytest.raises(OrderRefused, match=r"cluster\.json"):
+    with pytest.raises(OperationRefused, match=r"cluster\.json"):
         await archived.admin.tier.verify("orders", accept_loss=True)
     assert not archived.files()
 

@@ -17,7 +17,7 @@ from cluster.rebalancing import (
     until_moved,
 )
 
-from magnetar.client import OrderRefused, RebalanceOperation
+from magnetar.client import OperationRefused, RebalanceOperation
 from magnetar.client.sync import Client
 
 MIB = 1 << 20
@@ -153,7 +153,7 @@ def test_pause_resume_cancel_and_rollback_though_source_and_target_are_killed(
     client.admin.rebalance.pause(begun)
     paused = until("claimed copies have ended", lambda: still(client, begun))
     assert paused.state == "PAUSED"
-    with pytest.raises(OrderRefused, match="is still running: cancel it"):
+    with pytest.raises(OperationRefused, match="is still running: cancel it"):
         client.admin.rebalance.rollback(begun)
     client.admin.rebalance.resume(begun)
     until_moved(client, begun, paused.moves_done + 1)

@@ -16,6 +16,7 @@ class Edit(NamedTuple):
 
 
 REMOVED: dict[str, str] = {
+    "*.OrderRefused*": "Write `OperationRefused`, which was another name of the same class",
     "*.run(await_returned)": "Return None from a handler whose work should outlive the message",
     "*.run(await_threads)": "Make long handlers stop by themselves, or set `ack_timeout`",
 }

@@ -2,7 +2,7 @@
 
 import pytest
 
-from magnetar.client import NotPrimary, OrderRefused
+from magnetar.client import NotPrimary, OperationRefused
 from magnetar.metadata.model.controls import NO_CONTROLS
 from testing.geo_admin import enable, paired, restore_backup, until
 from testing.geo_links import copied, publish
@@ -76,7 +76,7 @@ async def test_a_standby_that_ignores_them_gets_acknowledgements_but_no_switch(r
         await has_backlog(regions.west, [1, 2])
         [topic] = (await east.geo.status(NAMESPACE)).outgoing.topics
         assert "does not support pauses and limits" in topic.unprotected[0]
-        with pytest.raises(OrderRefused, match="unprotected"):
+        with pytest.raises(OperationRefused, match="unprotected"):
             await east.geo.switch(NAMESPACE, "west")
         assert (await record_of(regions.west)).controls.changes == 0
     await east.geo.switch(NAMESPACE, "west")

@@ -2,7 +2,7 @@
 
 import pytest
 
-from magnetar.client import EARLIEST, OrderRefused
+from magnetar.client import EARLIEST, OperationRefused
 from magnetar.metadata.model.geo_records import GeoMode
 from magnetar.wire.names import LINK
 from testing.geo_admin import call, paired, topic_when
@@ -177,7 +177,7 @@ async def test_the_link_cannot_skip_a_message_that_a_replicated_subscription_nee
     regions.cut()
     await publish(regions.east, [0])
     [message], subscriptions = await messages(regions.east), (await regions.east.client()).admin.subscriptions
-    with pytest.raises(OrderRefused, match=f"skip {TOPIC} {BILLING} --id {message.id}"):
+    with pytest.raises(OperationRefused, match=f"skip {TOPIC} {BILLING} --id {message.id}"):
         await subscriptions.skip(TOPIC, LINK, id=message.id)
     await subscriptions.skip(TOPIC, BILLING, id=message.id)
     await subscriptions.skip(TOPIC, LINK, id=message.id)
@@ -192,7 +192,7 @@ async def test_a_skipped_batch_prevents_a_switch_until_the_topic_is_reseeded(lin
     await (await east.client()).admin.subscriptions.skip(TOPIC, LINK, id=(await messages(east))[0].id)
     linked.cut(False)
     await restart(east, crash=True)
-    with pytest.raises(OrderRefused, match="lacks a batch that was skipped"):
+    with pytest.raises(OperationRefused, match="lacks a batch that was skipped"):
         await switch(east)
     await call(linked.west, "ReseedTopic", topic=TOPIC)
     await paired(linked)

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from magnetar.client import InvalidArgument, MessageId, OrderRefused
+from magnetar.client import InvalidArgument, MessageId, OperationRefused
 from magnetar.metadata.model.geo_records import GeoMode
 from testing.broker_world import eventually
 from testing.geo_admin import call, enable, paired, refused
@@ -83,7 +83,7 @@ async def test_a_stored_id_cancels_its_own_message_after_a_failover(linked: Regi
     ids += await schedule(east, *range(4, 8))
     await fail_over(west)
     ids += await schedule(west, *range(8, 12))
-    with pytest.raises(OrderRefused, match="may not have arrived"):
+    with pytest.raises(OperationRefused, match="may not have arrived"):
         await cancel(west, ids[5])
     linked.cut(False)
     await has_backlog(west, range(12), "schedule", LATER)
@@ -105,7 +105,7 @@ async def test_an_id_that_both_clusters_have_issued_cancels_nothing(
     assert id == same
     assert "can name different messages" in (await enable(regions, merge=True)).warnings[0]
     await has_backlog(east, [2, 3], "schedule", LATER)
-    with pytest.raises(OrderRefused, match="both clusters may have issued this id"):
+    with pytest.raises(OperationRefused, match="both clusters may have issued this id"):
         await cancel(east, id)
     await (await east.client()).admin.subscriptions.skip(LATER, "schedule", id=id)
     assert await backlog(east, "schedule", LATER) == [3]
@@ -126,7 +126,7 @@ async def test_a_repeated_cancellation_spares_another_message_with_the_same_id(
     await has_backlog(east, [1, 2, 3], "schedule", LATER)
     subscriptions = (await east.client()).admin.subscriptions
     await subscriptions.skip(LATER, "schedule", id=MessageId(id.shard, 2))
-    with pytest.raises(OrderRefused, match="both clusters may have issued this id"):
+    with pytest.raises(OperationRefused, match="both clusters may have issued this id"):
         await cancel(east, same)
     assert await cancel(east, unique)
     assert await backlog(east, "schedule", LATER) == [1]
@@ -145,7 +145,7 @@ async def test_the_id_of_a_missing_message_spares_the_copy_at_its_offset(
     assert id == same
     await enable(regions, merge=True)
     await has_backlog(east, [0, 1], "schedule", LATER)
-    with pytest.raises(OrderRefused, match="both clusters may have issued this id"):
+    with pytest.raises(OperationRefused, match="both clusters may have issued this id"):
         await cancel(east, MessageId(id.shard, 1))
     assert await backlog(east, "schedule", LATER) == [0, 1]
 
@@ -239,7 +239,7 @@ async def test_a_waiting_copy_without_its_original_id_is_not_reported_as_absent(
     copy_without_original_ids(monkeypatch)
     [id] = await schedule(linked.east, 0)
     await switch(linked.east)
-    with pytest.raises(OrderRefused, match="copy without its original id"):
+    with pytest.raises(OperationRefused, match="copy without its original id"):
         await cancel(west, id)
     subscriptions = (await west.client()).admin.subscriptions
     [copy] = await subscriptions.peek(LATER, "schedule")
@@ -254,7 +254,7 @@ async def test_the_id_of_a_schedule_that_has_not_arrived_is_refused(linked: Regi
         id = await producer.send(b"", deliver_after="1h")
     await fail_over(linked.west)
     async with (await linked.west.client()).producer(topic) as producer:
-        with pytest.raises(OrderRefused, match="may not have arrived"):
+        with pytest.raises(OperationRefused, match="may not have arrived"):
             await producer.cancel(id)
 
 
@@ -270,7 +270,7 @@ async def test_the_peer_tells_an_unsent_message_from_one_that_is_gone(
     held = Held(west, "Replicate")
     [unsent] = await schedule(west, 1)
     assert not await cancel(east, MessageId(999, 0))
-    with pytest.raises(OrderRefused, match="may not have arrived"):
+    with pytest.raises(OperationRefused, match="may not have arrived"):
         await cancel(east, unsent)
     await held.end()
     await has_backlog(east, [0, 1], "schedule", LATER)
@@ -317,7 +317,7 @@ async def test_during_an_outage_both_primaries_tell_an_unsent_message_from_a_del
     assert not await cancel(west, deleted)
     for site in (east, west):
         [unsent] = await schedule(site, 2)
-        with pytest.raises(OrderRefused, match="may not have arrived"):
+        with pytest.raises(OperationRefused, match="may not have arrived"):
             await cancel(site.peer, unsent)
 
 
@@ -337,7 +337,7 @@ async def test_the_id_of_a_forgotten_shard_spares_the_peers_message_with_the_sam
     [own] = await schedule(east, 2)
     await enable(regions, merge=True)
     await has_backlog(east, [1, 2], "schedule", LATER)
-    with pytest.raises(OrderRefused, match="both clusters may have issued this id"):
+    with pytest.raises(OperationRefused, match="both clusters may have issued this id"):
         await cancel(east, id)
     assert await cancel(east, own)
     assert await backlog(east, "schedule", LATER) == [1]

@@ -8,7 +8,7 @@ from pathlib import Path
 import httpx
 import pytest
 
-from magnetar.client import EARLIEST, Client, GeoBacklog, GeoStatus, InvalidArgument, OrderRefused
+from magnetar.client import EARLIEST, Client, GeoBacklog, GeoStatus, InvalidArgument, OperationRefused
 from magnetar.console.app import create_app
 from magnetar.console.data.query_cache import QueryCache
 from magnetar.node.rpc import unavailable
@@ -68,7 +68,7 @@ async def test_both_clusters_show_what_the_primary_has_not_sent(regions: Regions
         assert direction.backlog.bytes > 0
         assert direction.backlog.lag_s >= 90
     assert here.incoming.backlog == there.outgoing.backlog == NOTHING
-    with pytest.raises(OrderRefused, match="sending is paused at east"):
+    with pytest.raises(OperationRefused, match="sending is paused at east"):
         await west.admin.geo.wait(NAMESPACE)
 
     await east.admin.geo.resume(NAMESPACE)
@@ -203,7 +203,7 @@ async def test_the_new_primary_shows_the_messages_that_an_exclusive_topic_holds_
     found = await status_when(west, lambda found: found.incoming and found.incoming.topics[0].stopped)
     assert found.incoming.backlog.messages >= 4
     assert "exclusive" in found.incoming.topics[0].problem
-    with pytest.raises(OrderRefused, match="east has stopped sending shop/eu/orders"):
+    with pytest.raises(OperationRefused, match="east has stopped sending shop/eu/orders"):
         await west.admin.geo.wait(NAMESPACE)
     assert not (await east.admin.cluster.health()).healthy
     [problem] = (await west.admin.cluster.health()).problems

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from magnetar.client import EARLIEST, LATEST, NotPrimary, OrderRefused, SubscriptionNotFound
+from magnetar.client import EARLIEST, LATEST, NotPrimary, OperationRefused, SubscriptionNotFound
 from magnetar.managed_log.appender import PendingBatch, TaggedBatch
 from magnetar.metadata.model.geo_records import GeoMode, GeoPhase
 from magnetar.metadata.model.records import Anchor, Policy, RetentionPolicy, SubscriptionType
@@ -467,7 +467,7 @@ async def test_the_standby_refuses_to_serve_or_change_a_replicated_subscription(
         await client.admin.subscriptions.skip(TOPIC, BILLING, count=1)
     with pytest.raises(NotPrimary):
         await client.admin.subscriptions.delete(TOPIC, BILLING)
-    with pytest.raises(OrderRefused, match="cannot seek"):
+    with pytest.raises(OperationRefused, match="cannot seek"):
         await client.admin.subscriptions.seek(TOPIC, BILLING, LATEST)
     assert [one.subscription for one in await client.admin.subscriptions.list(TOPIC)] == [BILLING]
     assert await backlog(regions.west) == [0, 1]
@@ -635,14 +635,14 @@ async def test_a_subscription_seeks_only_outside_the_policy_and_old_reports_do_n
     await acknowledge(regions.east, range(5))
     await held.end()
     client = await regions.east.client()
-    with pytest.raises(OrderRefused, match="a replicated subscription cannot seek"):
+    with pytest.raises(OperationRefused, match="a replicated subscription cannot seek"):
         await client.admin.subscriptions.seek(TOPIC, BILLING, EARLIEST)
     async with client.queue_consumer(TOPIC, subscription=BILLING) as consumer:
-        with pytest.raises(OrderRefused, match="a replicated subscription cannot seek"):
+        with pytest.raises(OperationRefused, match="a replicated subscription cannot seek"):
             await consumer.seek(EARLIEST)
     regions.cut()
     await client.admin.topics.policy(TOPIC, geo_subscriptions=f"!{BILLING}")
-    with pytest.raises(OrderRefused, match="until the peer has deleted its copy"):
+    with pytest.raises(OperationRefused, match="until the peer has deleted its copy"):
         await client.admin.subscriptions.seek(TOPIC, BILLING, EARLIEST)
     regions.cut(False)
     await is_gone(regions.west)

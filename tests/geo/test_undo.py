@@ -5,7 +5,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from magnetar.client import LATEST, OrderRefused
+from magnetar.client import LATEST, OperationRefused
 from magnetar.metadata.cluster.linearizable import compare_with_present
 from testing.broker_world import eventually
 from testing.geo_admin import topic_when, until
@@ -29,7 +29,7 @@ async def test_either_cluster_restores_its_copy_into_a_local_namespace(linked, n
         await producer.send(b"old", key="k")
     await drained(linked.east)
     client = await site.client()
-    with pytest.raises(OrderRefused, match="replicated namespace"):
+    with pytest.raises(OperationRefused, match="replicated namespace"):
         await client.admin.topics.restore(TOPIC, at, as_topic=f"{TOPIC}-restored")
     assert (await client.admin.topics.restore(TOPIC, at, as_topic="local")).subscriptions == ()
     async with client.producer("local") as producer:
@@ -66,7 +66,7 @@ async def test_a_replicated_subscription_returns_in_both_clusters(linked):
 
 async def test_a_topic_must_leave_replication_to_be_erased_and_the_peer_is_named(linked):
     topics = (await linked.east.client()).admin.topics
-    with pytest.raises(OrderRefused):
+    with pytest.raises(OperationRefused):
         await topics.erase(TOPIC, wait=False)
     await topics.policy(TOPIC, geo="off")
     await topic_when(linked.east, lambda record: not record.geo.is_linked and not record.geo.state.value)

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from magnetar.client import GeoVerification, GeoVerifyProgress, InvalidArgument, MessageId, OrderRefused, Schema
+from magnetar.client import GeoVerification, GeoVerifyProgress, InvalidArgument, MessageId, OperationRefused, Schema
 from magnetar.client._admin.geo_verify.topic import TopicComparison
 from magnetar.metadata.model.geo_records import GeoMode
 from magnetar.metadata.model.schema_codec import decode_schema, encode_schema
@@ -335,12 +335,12 @@ async def test_deletion_during_the_comparison_is_no_difference(
 async def test_what_cannot_be_compared_is_never_ok(linked: Regions, monkeypatch: pytest.MonkeyPatch) -> None:
     before_step(monkeypatch, "_read_messages", lambda: fail_over(linked.west))
     assert (await verify(linked.east)).result == "unknown"
-    with pytest.raises(OrderRefused, match="no such replicated topic"):
+    with pytest.raises(OperationRefused, match="no such replicated topic"):
         await verify(linked.east, topic="misspelled")
     with pytest.raises(InvalidArgument, match="max_lag"):
         await verify(linked.east, max_lag="soon")
     linked.cut()
-    with pytest.raises(OrderRefused, match="the copy at west cannot be read"):
+    with pytest.raises(OperationRefused, match="the copy at west cannot be read"):
         await verify(linked.east)
 
 

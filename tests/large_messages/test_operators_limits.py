@@ -9,7 +9,7 @@ from confluent_kafka.admin import AdminClient, NewTopic
 
 from magnetar.broker_api import turns as rules
 from magnetar.broker_api.turns import TURN_BYTES_MAX, Turn
-from magnetar.client import ClusterUnavailable, DeadLetter, InvalidArgument, MessageTooLarge, OrderRefused, connect
+from magnetar.client import ClusterUnavailable, DeadLetter, InvalidArgument, MessageTooLarge, OperationRefused, connect
 from testing.broker_fixtures import cluster
 from testing.broker_world import PATIENCE_S, TOPIC, eventually
 from testing.large_messages import send, stored, sums
@@ -114,7 +114,7 @@ async def test_a_policy_cannot_be_raised_above_the_ceiling(world):
     await world.policy(max_message_bytes="9MiB")
     await world.admin.limits.namespace(NAMESPACE, max_message_bytes="10MiB")
     for change in (world.policy, partial(world.admin.namespaces.policy, NAMESPACE)):
-        with pytest.raises(OrderRefused, match="ask an operator"):
+        with pytest.raises(OperationRefused, match="ask an operator"):
             await change(max_message_bytes="11MiB")
         await change(max_message_bytes="10MiB")
 

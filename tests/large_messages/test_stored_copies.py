@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from magnetar.client import OrderRefused
+from magnetar.client import OperationRefused
 from magnetar.shard.geo.peer import PeerConnection
 from testing import geo_world
 from testing.broker_world import TOPIC, eventually
@@ -76,7 +76,7 @@ async def test_a_peer_gets_a_large_message_once_it_can_store_it(tmp_path, limit,
         await east.admin.topics.policy(topic, max_message_bytes=limit)
         await enable(regions)
         await paired(regions)
-        with pytest.raises(OrderRefused, match="cannot store large messages"):
+        with pytest.raises(OperationRefused, match="cannot store large messages"):
             await east.admin.namespaces.policy(geo_world.NAMESPACE, max_message_bytes=limit)
         await send(east, payload, b"after", topic=topic)
         await eventually(lambda: any("cannot store large" in one.problem for one in statuses(regions.east)))

@@ -23,7 +23,7 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from magnetar.client import LATEST, Client, OrderRefused, TopicNotFound, connect
+from magnetar.client import LATEST, Client, OperationRefused, TopicNotFound, connect
 from testing.delaying_proxy import DelayingProxy
 from testing.forked_server import ForkedServer
 from testing.ports import free_port
@@ -147,7 +147,7 @@ class Workload:
             while True:
                 shards = sorted((await topics.describe(TOPIC)).shards, key=lambda one: one.slots)
                 is_open = [one.shard for one in shards if one.state == "OPEN"]
-                with suppress(OrderRefused):
+                with suppress(OperationRefused):
                     if len(is_open) > self._rng.choice([1, OPEN_SHARDS_MAX - 1]):
                         first = self._rng.randrange(len(is_open) - 1)
                         await topics.merge(TOPIC, is_open[first : first + 2])

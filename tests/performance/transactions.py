@@ -20,7 +20,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from cluster.harness import Cluster
 from performance.tiering.scenario import compare
 
-from magnetar.client import EARLIEST, LATEST, Client, OrderRefused, TransactionAborted, TransactionUnknown, connect
+from magnetar.client import EARLIEST, LATEST, Client, OperationRefused, TransactionAborted, TransactionUnknown, connect
 
 PATIENCE_S = 180.0
 TIMEOUT_S = 5.0
@@ -79,7 +79,7 @@ class Transfers:
         topics, topic = self.client.admin.topics, self.rng.choice(["transfers", "transfers", *SUBSCRIPTIONS])
         shards = sorted((await topics.describe(topic)).shards, key=lambda one: one.slots)
         is_open = [one.shard for one in shards if one.state == "OPEN"]
-        with suppress(OrderRefused):
+        with suppress(OperationRefused):
             if len(is_open) > self.rng.choice([1, 3]):
                 first = self.rng.randrange(len(is_open) - 1)
                 await topics.merge(topic, is_open[first : first + 2])

@@ -8,7 +8,7 @@ from typing import Any
 
 from simulation.oracle import Oracle
 
-from magnetar.client import EARLIEST, LATEST, OrderRefused, ProducerFenced, RetriableError
+from magnetar.client import EARLIEST, LATEST, OperationRefused, ProducerFenced, RetriableError
 from magnetar.client.client import Client
 
 LED = "public/default/led"
@@ -73,7 +73,7 @@ class Leading:
 class Resharding:
     """Splits and merges the topic's shards a few times."""
 
-    errors = (OrderRefused, RetriableError)
+    errors = (OperationRefused, RetriableError)
 
     def __init__(self, actor: Any, topic: Leadership) -> None:
         self._actor = actor

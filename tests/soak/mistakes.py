@@ -9,7 +9,7 @@ from soak.deployment import TIMEOUT_S
 from soak.native import send, settle
 from soak.trial import TICK_S, Trial
 
-from magnetar.client import EARLIEST, OrderRefused, RestoredTopic, SubscriptionNotFound, TopicNotFound
+from magnetar.client import EARLIEST, OperationRefused, RestoredTopic, SubscriptionNotFound, TopicNotFound
 
 SUBSCRIPTION = "billing"
 MESSAGES = 20
@@ -42,7 +42,7 @@ async def mistakes(trial: Trial) -> None:
             while True:
                 try:
                     return await topics.restore(topic, at, subscription=subscription)
-                except OrderRefused as refusal:
+                except OperationRefused as refusal:
                     trial.say(f"restoring {topic} was refused: {refusal}")
                     await asyncio.sleep(TICK_S)
 

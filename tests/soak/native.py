@@ -17,7 +17,7 @@ from magnetar.client import (
     Client,
     DeadLetter,
     Message,
-    OrderRefused,
+    OperationRefused,
     Producer,
     QueueConsumer,
     StreamConsumer,
@@ -92,7 +92,7 @@ def reshard(trial: Trial, topic: str, every_s: float) -> None:
                 await trial.admin.topics.split(topic, trial.rng.choice(shards))
             else:
                 await trial.admin.topics.merge(topic, shards)
-        except OrderRefused as refusal:
+        except OperationRefused as refusal:
             trial.say(f"resharding {topic} was refused: {refusal}")
 
     trial.sender(f"resharding of {topic}", cut, every_s)
@@ -167,7 +167,7 @@ async def switched(trial: Trial) -> None:
                     trial.say(f"the switch has warned: {change.warnings}")
                     await caught_up(primary, SWITCHED)
                 primary = standby
-            except OrderRefused as refusal:
+            except OperationRefused as refusal:
                 trial.say(f"the switch was refused: {refusal}")
             async with (
                 asyncio.timeout(TIMEOUT_S),

@@ -89,7 +89,7 @@ from magnetar.client._core.throttles import AUTO, BOOKIE_THROTTLE_DEFAULT, Throt
 from magnetar.client._schema.registry import Schemas
 from magnetar.client._transport.admin_calls import AdminCalls
 from magnetar.client._transport.bootstrap import Brokers
-from magnetar.client.errors import InvalidArgument, MagnetarError, OrderRefused
+from magnetar.client.errors import InvalidArgument, MagnetarError, OperationRefused
 from magnetar.client.message import from_microseconds, readable_key, to_microseconds
 from magnetar.client.message_id import MessageId
 from magnetar.client.positions import LATEST, Position, SubscriptionType, parsed_id, shard_of, start_position
@@ -162,7 +162,7 @@ class Topics(PolicyCalls, CompactionCalls, UndoCalls):
             also be the result of a first attempt whose connection broke.
 
         Raises:
-            OrderRefused: The topic has no partitions, or more than `total`.
+            OperationRefused: The topic has no partitions, or more than `total`.
             TopicNotFound: The topic does not exist.
         """
         _check_count("partitions", total)
@@ -275,7 +275,7 @@ class Topics(PolicyCalls, CompactionCalls, UndoCalls):
             A description of the split.
 
         Raises:
-            OrderRefused: The split is not possible now. The message gives the reason and the next step.
+            OperationRefused: The split is not possible now. The message gives the reason and the next step.
         """
         request = _split_request(topic, shard, [_checked_slot(slot) for slot in _listed("at", at)], parts, key)
         if shard is None and (request.at_slots or key is not None):
@@ -307,7 +307,7 @@ class Topics(PolicyCalls, CompactionCalls, UndoCalls):
             A description of the merge.
 
         Raises:
-            OrderRefused: The merge is not possible now. The message gives the reason and the next step.
+            OperationRefused: The merge is not possible now. The message gives the reason and the next step.
         """
         shard_ids = [_checked_number("shard", shard) for shard in _listed("shards", shards)]
         if not shard_ids:
@@ -730,7 +730,7 @@ class Subscriptions(GroupOffsetCalls, ControlCalls):
             The filter that the subscription had, or None if it had none.
 
         Raises:
-            OrderRefused: The filter needs `allow_drop`.
+            OperationRefused: The filter needs `allow_drop`.
             NotPrimary: The subscription is replicated, and this cluster is the standby.
         """
         request = admin_pb2.SetFilterRequest(
@@ -793,7 +793,7 @@ class Ledgers(LedgerVerifier):
 
         Raises:
             LedgerNotFound: The ledger does not exist.
-            OrderRefused: A bookie that may have the entries is not responding.
+            OperationRefused: A bookie that may have the entries is not responding.
         """
         _checked_ledger(ledger)
         request = admin_pb2.RecoverLedgerRequest(ledger_id=ledger, accept_loss=accept_loss)
@@ -837,7 +837,7 @@ class BrokerServers(AdminCalls):
             Whether the broker was reported as crashed.
 
         Raises:
-            OrderRefused: The broker is running.
+            OperationRefused: The broker is running.
         """
         request = admin_pb2.ForgetBrokerRequest(broker_id=broker, dry_run=dry_run)
         return (await self._call("ForgetBroker", request, admin_pb2.ForgetBrokerResponse)).was_crashed
@@ -846,7 +846,7 @@ class BrokerServers(AdminCalls):
         """Returns a broker's traffic, its settings, and its `count` busiest shards (at most 1,000).
 
         Raises:
-            OrderRefused: No running broker has this id.
+            OperationRefused: No running broker has this id.
         """
         request = admin_pb2.DescribeBrokerRequest(broker_id=broker, limit=_checked_number("count", count))
         return broker_details(broker, await self._ask("DescribeBroker", request, admin_pb2.DescribeBrokerResponse))
@@ -861,7 +861,7 @@ class BrokerServers(AdminCalls):
             dry_run: If true, nothing is changed.
 
         Raises:
-            OrderRefused: The broker is unknown, or no other broker can take its shards.
+            OperationRefused: The broker is unknown, or no other broker can take its shards.
         """
         request = admin_pb2.DrainBrokerRequest(broker_id=broker, dry_run=dry_run)
         response = await self._ask("DrainBroker", request, admin_pb2.DrainBrokerResponse)
@@ -874,7 +874,7 @@ class BrokerServers(AdminCalls):
             Whether the broker was being drained.
 
         Raises:
-            OrderRefused: The cluster rejected the request.
+            OperationRefused: The cluster rejected the request.
         """
         request = admin_pb2.UndrainBrokerRequest(broker_id=broker, dry_run=dry_run)
         return (await self._call("UndrainBroker", request, admin_pb2.UndrainBrokerResponse)).was_draining
@@ -905,19 +905,21 @@ class BookieServers(AdminCalls):
             dry_run: If true, nothing is changed.
 
         Raises:
-            OrderRefused: There are too few other bookies.
+            OperationRefused: There are too few other bookies.
         """
         request = repair_pb2.DrainBookieRequest(bookie_id=bookie, dry_run=dry_run)
         response = await self._call("DrainBookie", request, repair_pb2.DrainBookieResponse)
         return BookieOrder(bookie, response.changed, response.ledgers, response.warning)
 
     async def in_rack(self, rack: str) -> tuple[BookieDescription, ...]:
-        """Returns the bookies of a rack, including lost ones. Raises OrderRefused if there are none."""
+        """Returns the bookies of a rack, including lost ones. Raises OperationRefused if there are none."""
         known = await self.list()
         if found := tuple(one for one in known if rack and one.rack == rack):
             return found
         racks = ", ".join(sorted({one.rack for one in known} - {""}))
-        raise OrderRefused(f"no bookie is in this rack: see `magnetar bookies list` (rack=`{rack}` racks=`{racks}`)")
+        raise OperationRefused(
+            f"no bookie is in this rack: see `magnetar bookies list` (rack=`{rack}` racks=`{racks}`)"
+        )
 
     async def drain_rack(self, rack: str, *, dry_run: bool = False) -> tuple[BookieOrder, ...]:
         """Drains all bookies that a rack has now, or none of them.
@@ -930,7 +932,7 @@ class BookieServers(AdminCalls):
             The result for each bookie. All have the same `warning`.
 
         Raises:
-            OrderRefused: The rack has no bookie, or the other racks have too few bookies or too little space.
+            OperationRefused: The rack has no bookie, or the other racks have too few bookies or too little space.
             InvalidArgument: The rack has more than 32 bookies, or the broker is older than 0.6.0.
         """
         found = await self.in_rack(rack)
@@ -955,7 +957,7 @@ class BookieServers(AdminCalls):
             dry_run: If true, nothing is changed.
 
         Raises:
-            OrderRefused: There is no such bookie.
+            OperationRefused: There is no such bookie.
         """
         return (await self._cordon([bookie], dry_run))[0]
 
@@ -982,7 +984,7 @@ class BookieServers(AdminCalls):
         return tuple(BookieOrder(name, name in found.changed, found.ledgers[name], "") for name in bookies)
 
     async def decommission(self, bookie: str, *, dry_run: bool = False) -> None:
-        """Removes a bookie that has stopped and has no ledgers. Raises OrderRefused if it still has ledgers."""
+        """Removes a bookie that has stopped and has no ledgers. Raises OperationRefused if it still has ledgers."""
         request = repair_pb2.DecommissionBookieRequest(bookie_id=bookie, dry_run=True)
         await self._ask("DecommissionBookie", request, repair_pb2.DecommissionBookieResponse)
         if dry_run:
@@ -990,7 +992,7 @@ class BookieServers(AdminCalls):
         request.dry_run = False
         try:
             await self._call("DecommissionBookie", request, repair_pb2.DecommissionBookieResponse)
-        except OrderRefused:
+        except OperationRefused:
             # The bookie existed during the dry run. If it is gone now, an earlier attempt of this request may have
             # removed it, and that attempt's response was lost.
             if any(one.id == bookie for one in await self.list()):
@@ -1008,7 +1010,7 @@ class BookieServers(AdminCalls):
 
         Raises:
             InvalidArgument: The duration is invalid.
-            OrderRefused: The bookie is unknown.
+            OperationRefused: The bookie is unknown.
         """
         seconds = _period("duration", duration)
         request = repair_pb2.SetMaintenanceRequest(bookie_id=bookie, duration_s=seconds, dry_run=dry_run)
@@ -1023,7 +1025,7 @@ class BookieServers(AdminCalls):
             The number of ledgers that the bookie will copy from other bookies.
 
         Raises:
-            OrderRefused: The bookie is running.
+            OperationRefused: The bookie is running.
         """
         request = repair_pb2.ForgetDiskRequest(bookie_id=bookie, dry_run=dry_run)
         return (await self._call("ForgetDisk", request, repair_pb2.ForgetDiskResponse)).ledgers
@@ -1032,7 +1034,7 @@ class BookieServers(AdminCalls):
         """Returns how many ledgers of a stopped bookie have entries that no running bookie stores.
 
         Raises:
-            OrderRefused: The bookie is running.
+            OperationRefused: The bookie is running.
         """
         request = repair_pb2.ForgetDiskRequest(bookie_id=bookie, dry_run=True)
         return (await self._call("ForgetDisk", request, repair_pb2.ForgetDiskResponse)).last_copies
@@ -1169,7 +1171,7 @@ class Cluster(PolicyCalls):
             bookie: If set, only the data on this bookie is counted.
 
         Raises:
-            OrderRefused: No bookie has this id.
+            OperationRefused: No bookie has this id.
         """
         request = admin_pb2.DescribeUsageRequest(limit=_checked_number("count", count), bookie_id=bookie)
         return cluster_usage(await self._ask("DescribeUsage", request, admin_pb2.DescribeUsageResponse))
@@ -1182,7 +1184,7 @@ class Cluster(PolicyCalls):
         """Enables all features that every broker supports. Afterwards the cluster cannot be downgraded.
 
         Raises:
-            OrderRefused: A broker must be upgraded first.
+            OperationRefused: A broker must be upgraded first.
         """
         request = admin_pb2.ClusterLevelRequest(raise_it=True, dry_run=dry_run)
         return _level(await self._call("ClusterLevel", request, admin_pb2.ClusterLevelResponse))

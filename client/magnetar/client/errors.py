@@ -18,7 +18,7 @@
     ├── AlreadyExists
     ├── NotAuthorized             no grant permits the client to do this
     │   └── NotAuthenticated      the client's token or certificate is invalid or has expired
-    ├── OrderRefused              an admin request is not possible now: the message says why, and what to change
+    ├── OperationRefused              an admin request is not possible now: the message says why, and what to change
     ├── SchemaMismatch            a value or a schema is incompatible: the message names the field
     ├── ArchiveDamaged            an archived object is missing or damaged: the message names it
     ├── ProducerFenced            a newer producer has the same name: stop this producer
@@ -138,12 +138,8 @@ class NotAuthenticated(NotAuthorized):
     """The cluster does not accept, or no longer accepts, the client's token or certificate."""
 
 
-class OrderRefused(MagnetarError):
+class OperationRefused(MagnetarError):
     """An administrative change is not possible in the cluster's present state. Nothing was changed."""
-
-
-OperationRefused = OrderRefused
-"""The preferred name of `OrderRefused`, which has nothing to do with the order of messages."""
 
 
 class SchemaMismatch(MagnetarError):

@@ -730,7 +730,8 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):  # noqa: UP046
 
         Raises:
             InvalidArgument: The id is malformed.
-            OrderRefused: The id is from another cluster, and its message may not have arrived or cannot be identified.
+            OperationRefused: The id is from another cluster, and its message may not have arrived or cannot be
+                identified.
             NotAuthorized: Another identity sent the message, and this client may not consume the topic.
             ClusterUnavailable: The client's timeout expired. The message may or may not be cancelled.
         """

@@ -25,7 +25,7 @@ from magnetar.client._fetcher.retention_gaps import RetentionGaps
 from magnetar.client._fetcher.table_fetcher import OVERTAKEN, TableFetcher
 from magnetar.client._transport.lookup import Layouts
 from magnetar.client.consumer import Reader, topic_consumer_of
-from magnetar.client.errors import ClusterUnavailable, InvalidArgument, MagnetarError, OrderRefused
+from magnetar.client.errors import ClusterUnavailable, InvalidArgument, MagnetarError, OperationRefused
 from magnetar.client.message import Message, readable_key
 
 TABLE_BYTES_DEFAULT = 256 << 20
@@ -58,7 +58,7 @@ class _Rows:
         self._decodes = decodes
 
     def apply(self, messages: Sequence[Message]) -> list[Key]:
-        """Applies the messages and returns the changed keys. Raises OrderRefused or SchemaMismatch."""
+        """Applies the messages and returns the changed keys. Raises OperationRefused or SchemaMismatch."""
         changed, rows, messages = [], self.rows, self.gaps.note(messages)
         for message in messages if self.order is None else list(self.order.newest(messages)):
             if (key := message.key) is None:
@@ -73,7 +73,7 @@ class _Rows:
             self._size_bytes -= 0 if before is None else before[1]
             changed.append(key)
         if self._size_bytes > self._bytes_max:
-            raise OrderRefused(
+            raise OperationRefused(
                 f"the table is too large: raise max_bytes, or use a reader (max_bytes=`{self._bytes_max}`)"
             )
         return changed
@@ -87,7 +87,7 @@ class TableView[RowT_co](Mapping[Key, RowT_co]):
     if it is valid UTF-8, and bytes otherwise. Messages without a key are ignored.
 
     If the view cannot follow the topic any more, every access raises the error that stopped the view. Reading a
-    value raises OrderRefused if retention may have deleted a newer value of its key in another shard.
+    value raises OperationRefused if retention may have deleted a newer value of its key in another shard.
     """
 
     def __init__(
@@ -122,7 +122,7 @@ class TableView[RowT_co](Mapping[Key, RowT_co]):
 
         Raises:
             TopicNotFound: The topic does not exist.
-            OrderRefused: The table exceeds `max_bytes`, or the topic deletes messages faster than they are read.
+            OperationRefused: The table exceeds `max_bytes`, or the topic deletes messages faster than they are read.
             SchemaMismatch: A value does not match the schema.
             MagnetarError: The topic could not be read.
         """
@@ -235,7 +235,7 @@ class TableView[RowT_co](Mapping[Key, RowT_co]):
                     raise
             else:
                 return table
-        raise OrderRefused(
+        raise OperationRefused(
             "the topic deletes messages faster than the table is loaded: raise its retention or tombstone retention "
             f"(topic=`{self.topic}`)"
         )

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import duckdb
 import pyarrow as pa
 
-from magnetar.client import EARLIEST, MagnetarError, NotAuthorized, OrderRefused, sync
+from magnetar.client import EARLIEST, MagnetarError, NotAuthorized, OperationRefused, sync
 from magnetar.client._tooling.connections import asyncio_client_of, portal_of
 from magnetar.client._tooling.schemas import newest_schema
 from magnetar.client._tooling.values import full_topic
@@ -74,7 +74,7 @@ def read_table(
     query, tables = f"SELECT *{added} FROM {quoted(topic)}", [topic] if by_key else []
     with blocking_client(client) as opened:
         table = read_sql(query, start=start, tables=tables, columns=columns, skip_invalid=skip_invalid, client=opened)
-        with suppress(NotAuthorized, OrderRefused):
+        with suppress(NotAuthorized, OperationRefused):
             if newest := portal_of(opened).run(newest_schema(asyncio_client_of(opened), full_topic(topic))):
                 return with_original_types(table, newest[0])
     return table

@@ -7,7 +7,7 @@ import pytest
 
 from magnetar.broker.health.cordons import cordon_drawbacks
 from magnetar.catalog.placement import CLUSTER
-from magnetar.client import BookieDescription, OrderRefused, connect
+from magnetar.client import BookieDescription, OperationRefused, connect
 from magnetar.console.views.servers import racks_sections
 from magnetar.ledger.placement.replication import Replication
 from magnetar.metadata.model.codec import decode_bookie
@@ -90,7 +90,7 @@ async def test_a_cordon_outlasts_a_restart_and_ends_with_the_decommission(cluste
 
 
 async def test_a_cordon_needs_a_known_bookie(cluster):
-    with pytest.raises(OrderRefused, match="no such bookie"):
+    with pytest.raises(OperationRefused, match="no such bookie"):
         await cluster.user.admin.bookies.cordon("nobody")
 
 

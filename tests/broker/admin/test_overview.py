@@ -5,7 +5,7 @@ import os
 import pytest
 
 from magnetar.broker.broker import Broker
-from magnetar.client import OrderRefused, connect
+from magnetar.client import OperationRefused, connect
 from magnetar.placement.balancing.loads import RecentLoads, ShardLoad
 from testing.broker_world import PATIENCE_S, Cluster, eventually
 
@@ -23,7 +23,7 @@ async def test_usage_counts_open_and_closed_segments_and_agrees_with_the_bookie_
             assert (await client.admin.cluster.usage(bookie="bookie0")).bytes == bookies[0].bytes
             await eventually(lambda: not any(shard.in_use for shard in broker.served))
             await broker.idle_shards.close_unused(0.0, lambda _: False)
-        with pytest.raises(OrderRefused, match="no bookie has this id"):
+        with pytest.raises(OperationRefused, match="no bookie has this id"):
             await client.admin.cluster.usage(bookie="../other")
 
 
@@ -49,7 +49,7 @@ async def test_any_broker_describes_another_without_its_paths_and_urls(cluster: 
         assert [one.shard for one in first.shards + second.shards] == [id.shard]
         assert (second.settings["segment_bytes"], second.settings["rack"]) == ("1048576", "West")
         assert second.settings.keys().isdisjoint({"metadata", "jwt_keys", "tls_dir"})
-        with pytest.raises(OrderRefused, match="no running broker"):
+        with pytest.raises(OperationRefused, match="no running broker"):
             await client.admin.brokers.describe("broker2")
 
 

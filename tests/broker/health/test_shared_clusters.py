@@ -3,7 +3,7 @@
 import pytest
 
 from magnetar.broker.health.client_addresses import shared_addresses, without_certificate_port
-from magnetar.client import OrderRefused
+from magnetar.client import OperationRefused
 from magnetar.metadata.model.records import BrokerRegistration
 from testing.broker_fixtures import cluster
 from testing.pulsar import Refused
@@ -46,7 +46,7 @@ async def test_a_cluster_with_a_shared_address_is_unhealthy(shared):
 async def test_no_consumer_hides_the_view_of_offsets_by_using_its_name(shared):
     view, token = "__consumer_offsets", await shared.token("root")
     for opening in (shared.root.stream_consumer(view, subscription="look"), shared.root.reader(view, create=True)):
-        with pytest.raises(OrderRefused, match="lag monitors"):
+        with pytest.raises(OperationRefused, match="lag monitors"):
             await opening.__aenter__()
     with pytest.raises(Refused, match="lag monitors"):
         await (await shared.pulsar(token)).ask("subscribe", topic=view, subscription="look")

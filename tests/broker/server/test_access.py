@@ -17,7 +17,7 @@ from magnetar.auth.authorizer import LOOKUPS_PER_S, AccessView
 from magnetar.auth.static_tokens import new_token
 from magnetar.broker.admin.access import LISTED_AFTER_END_US, AccessAdmin
 from magnetar.broker.broker import Broker
-from magnetar.client import EARLIEST, DeadLetter, NotAuthenticated, NotAuthorized, OrderRefused, connect
+from magnetar.client import EARLIEST, DeadLetter, NotAuthenticated, NotAuthorized, OperationRefused, connect
 from magnetar.kafka.protocol.apis import KafkaConnection
 from magnetar.metadata.model.access_codec import encode_token
 from magnetar.metadata.store import Delete, Operation, Put
@@ -605,7 +605,7 @@ async def test_a_topic_gets_dead_letters_only_by_those_who_may_change_it(
     await operator.create("a/b/orders")
     letters = DeadLetter(after=2, topic="a/b/orders")
     async with connect(broker.tls_address, ca=ca, token=(await operator.token("bob")).secret) as client:
-        with pytest.raises(OrderRefused, match="has the `admin` permission on it"):
+        with pytest.raises(OperationRefused, match="has the `admin` permission on it"):
             async with client.queue_consumer("a/b/c", subscription="s", dead_letter=letters):
                 pass
         await operator.grant("token:bob", "a/b/orders", pb.ACTION_ADMIN)

@@ -11,7 +11,7 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 from magnetar.broker.server import relay
-from magnetar.client import ClusterUnavailable, NotAuthenticated, OrderRefused, connect
+from magnetar.client import ClusterUnavailable, NotAuthenticated, OperationRefused, connect
 from magnetar.node.authorization import Caller, PortKind
 from magnetar.node.certificates import new_authority
 from magnetar.node.tls import ServerCertificate
@@ -186,7 +186,7 @@ async def test_connection_limits_and_revocations_apply_to_relayed_clients(site, 
     network.hide(site.owner.tls_address)
     async with site.connect() as first, site.connect() as second, first.producer("t") as producer:
         await producer.send(b"")
-        with pytest.raises(OrderRefused, match="connection limit"):
+        with pytest.raises(OperationRefused, match="connection limit"):
             async with second.producer("t") as another:
                 await another.send(b"")
         await site.admin.access.tokens.revoke(site.token.id)

@@ -7,7 +7,7 @@ import pytest
 from aiokafka.admin import AIOKafkaAdminClient, NewTopic
 from aiokafka.admin.config_resource import ConfigResource
 
-from magnetar.client import InvalidArgument, OrderRefused
+from magnetar.client import InvalidArgument, OperationRefused
 from magnetar.tier.store import StoreUnavailable
 from testing.broker_world import TOPIC, eventually
 from testing.tier_world import DAY_US, URL, Bucket
@@ -34,7 +34,7 @@ async def test_bad_locations_and_policies_are_refused(without_store):
             await without_store.policy(**values)
     await tier.set(URL, dry_run=True)
     for call in (without_store.policy(offload_after=0), tier.offload(TOPIC), tier.pause()):
-        with pytest.raises(OrderRefused, match="magnetar tier set"):
+        with pytest.raises(OperationRefused, match="magnetar tier set"):
             await call
     assert ((await tier.status()).state, without_store.bucket.objects) == ("unset", {})
 
@@ -47,11 +47,11 @@ async def test_a_store_that_overwrites_or_is_not_shared_is_refused(without_store
 
     cluster = without_store
     cluster.buckets["file:///overwriting"] = Overwriting()
-    with pytest.raises(OrderRefused, match="overwrites"):
+    with pytest.raises(OperationRefused, match="overwrites"):
         await cluster.client.admin.tier.set("file:///overwriting")
     await cluster.start_broker("broker1", tier_settings=replace(cluster.settings, open_store=lambda _: Bucket()))
     await eventually(lambda: len(cluster.broker.view.brokers()) == 2)
-    with pytest.raises(OrderRefused, match=r"broker1.*not shared"):
+    with pytest.raises(OperationRefused, match=r"broker1.*not shared"):
         await cluster.client.admin.tier.set(URL)
 
 
@@ -59,7 +59,7 @@ async def test_the_store_can_be_replaced_only_by_a_complete_copy_during_a_pause(
     tier, new = tiered.client.admin.tier, tiered.buckets.setdefault("file:///new", Bucket())
     await tiered.publish(3)
     await tiered.evicted()
-    with pytest.raises(OrderRefused, match="tier pause"):
+    with pytest.raises(OperationRefused, match="tier pause"):
         await tier.set("file:///new")
     assert (await tier.pause()).state == "paused"
     new.objects.update(tiered.bucket.objects)
@@ -67,7 +67,7 @@ async def test_the_store_can_be_replaced_only_by_a_complete_copy_during_a_pause(
     await tiered.rounds()
     assert new.objects == tiered.bucket.objects
     await new.delete(missing := new.names()[1])
-    with pytest.raises(OrderRefused, match=missing):
+    with pytest.raises(OperationRefused, match=missing):
         await tier.set("file:///new")
     new.objects, tiered.bucket.objects = tiered.bucket.objects, {}
     assert (await tier.set("file:///new")).waiting_bytes
@@ -110,7 +110,7 @@ async def test_kafka_settings_take_effect_if_there_is_a_store_when_they_are_set(
         assert [await applied("early"), await applied("late")] == [on, off]
     finally:
         await admin.close()
-    with pytest.raises(OrderRefused, match="compacted"):
+    with pytest.raises(OperationRefused, match="compacted"):
         await native.tier.offload("late")
 
 
@@ -126,7 +126,7 @@ async def test_a_lost_cluster_file_is_written_again_but_not_into_an_empty_store(
     await tiered.evicted()
     await tier.pause()
     objects, bucket.objects = bucket.objects, {}
-    with pytest.raises(OrderRefused):
+    with pytest.raises(OperationRefused):
         await repair()
     assert not bucket.objects
     bucket.objects = {name: one for name, one in objects.items() if not any(part in name for part in lost)}
@@ -143,7 +143,7 @@ async def test_a_lost_cluster_file_is_written_again_but_not_into_an_empty_store(
 async def test_compaction_does_not_silently_override_an_offload_policy(tiered):
     admin = tiered.client.admin
     await admin.topics.create("prices")
-    with pytest.raises(OrderRefused, match="a compacted topic is never offloaded"):
+    with pytest.raises(OperationRefused, match="a compacted topic is never offloaded"):
         await admin.topics.policy("prices", cleanup="compact", offload_after=60)
     await admin.topics.policy("prices", offload_after=60)
     policy = await admin.topics.policy("prices", cleanup="compact")

@@ -2,7 +2,7 @@
 
 import pytest
 
-from magnetar.client import OrderRefused
+from magnetar.client import OperationRefused
 from magnetar.metadata.store import Delete, DeletePrefix, MetadataUnavailable, Put
 from magnetar.tier.names import parse_name
 from magnetar.tier.store import StoreUnavailable
@@ -146,7 +146,7 @@ async def test_a_copy_of_the_cluster_stops_both_until_one_takes_over(tiered, tmp
         await copy.claim(days_later=2)
         assert tiered.broker.tier.access.record.state == copy.broker.tier.access.record.state == TIER_STATE_CONFLICT
     assert any("--take-over" in problem for problem in (await tiered.client.admin.cluster.health()).problems)
-    with pytest.raises(OrderRefused, match="--take-over"):
+    with pytest.raises(OperationRefused, match="--take-over"):
         await tiered.client.admin.tier.resume()
     assert (await tiered.client.admin.tier.resume(take_over=True)).state == "active"
     await tiered.sweep()

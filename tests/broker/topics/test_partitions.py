@@ -6,7 +6,7 @@ from datetime import timedelta
 import pytest
 
 from magnetar.broker.broker import Broker
-from magnetar.client import AlreadyExists, Client, InvalidArgument, OrderRefused, connect
+from magnetar.client import AlreadyExists, Client, InvalidArgument, OperationRefused, connect
 from magnetar.node.rpc import RpcError
 from testing.broker_world import PATIENCE_S
 
@@ -28,11 +28,11 @@ async def test_a_topic_with_partitions_is_created_described_and_never_cut(client
     assert (await topics.policy("orders")).retention.days == 7
     await client.admin.namespaces.policy("public/default", retention=timedelta(days=30))
     assert (await topics.policy("orders")).retention.days == 30
-    with pytest.raises(OrderRefused, match="never split or merge"):
+    with pytest.raises(OperationRefused, match="never split or merge"):
         await topics.policy("orders", auto="on", dry_run=True)
-    with pytest.raises(OrderRefused, match="never split or merge"):
+    with pytest.raises(OperationRefused, match="never split or merge"):
         await topics.split("orders", shards[0])
-    with pytest.raises(OrderRefused, match="never split or merge"):
+    with pytest.raises(OperationRefused, match="never split or merge"):
         await topics.merge("orders", shards[:2])
     with pytest.raises(AlreadyExists):
         await topics.create("orders", partitions=4)
@@ -50,7 +50,7 @@ async def test_the_first_use_by_a_kafka_client_gives_a_topic_partitions(broker: 
     topics = client.admin.topics
     used, cut = [(await topics.create(name, shards=2)).topic for name in ("used", "cut")]
     assert (await broker.topics.with_partitions(used)).partitions == 2
-    with pytest.raises(OrderRefused, match="never split or merge"):
+    with pytest.raises(OperationRefused, match="never split or merge"):
         await topics.split(used)
     assert len((await topics.describe(used)).partitions) == 2
     await topics.split(cut)

@@ -12,7 +12,7 @@ from prometheus_client import CollectorRegistry
 
 from magnetar.bookie.storage.cookies import BookieStartError
 from magnetar.client import EARLIEST, LATEST, Client
-from magnetar.client.errors import InvalidArgument, OrderRefused
+from magnetar.client.errors import InvalidArgument, OperationRefused
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.model.records import LedgerPurpose, LedgerRecord, LedgerState
 from testing.broker_world import PATIENCE_S, TOPIC, Cluster
@@ -221,8 +221,8 @@ async def test_policies_that_cannot_be_met_are_refused(tmp_path: Path) -> None:
             ({"racks": "yes"}, InvalidArgument, "prefer or strict"),
             ({"replicas": "2/2/1", "racks": "strict"}, InvalidArgument, "at least 2"),
             ({"replicas": "3/2/2", "racks": "strict"}, InvalidArgument, "equals the ensemble size"),
-            ({"replicas": "5/5/3"}, OrderRefused, "needs 5 writable bookies, but there are only 4"),
-            ({"racks": "strict"}, OrderRefused, "at most 1 per rack, but there are only 2"),
+            ({"replicas": "5/5/3"}, OperationRefused, "needs 5 writable bookies, but there are only 4"),
+            ({"racks": "strict"}, OperationRefused, "at most 1 per rack, but there are only 2"),
         ):
             with pytest.raises(error, match=text):
                 await client.admin.topics.policy(TOPIC, **values)
@@ -240,7 +240,7 @@ async def test_a_policy_can_be_relaxed_during_an_outage(tmp_path: Path) -> None:
 async def test_a_rack_that_a_strict_topic_needs_is_neither_drained_nor_renamed(tmp_path: Path) -> None:
     async with started(tmp_path, "a1 a2 b1 c1") as (cluster, client):
         await client.admin.topics.policy(TOPIC, racks="strict")
-        with pytest.raises(OrderRefused, match=f"of topic {TOPIC}, which may use at most 1 per rack"):
+        with pytest.raises(OperationRefused, match=f"of topic {TOPIC}, which may use at most 1 per rack"):
             await client.admin.bookies.drain("c1")
         await client.admin.bookies.drain("a2", dry_run=True)
         await cluster.leave("a2")

@@ -24,7 +24,7 @@ from magnetar.client import (
     InvalidArgument,
     MessageId,
     MessageTooLarge,
-    OrderRefused,
+    OperationRefused,
     ProducerFenced,
     QuotaExceeded,
     Reader,
@@ -518,7 +518,7 @@ async def test_only_its_topic_takes_messages_from_a_schedule(client: Client) -> 
         subscriptions.delete(topic, "schedule"),
         subscriptions.seek(topic, "schedule", EARLIEST),
     ):
-        with pytest.raises(OrderRefused, match="subscribe to that topic instead"):
+        with pytest.raises(OperationRefused, match="subscribe to that topic instead"):
             await attempt
     await client.admin.topics.delete("orders")
     assert await client.admin.topics.list() == []

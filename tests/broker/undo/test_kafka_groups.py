@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from magnetar.broker.undo import groups as undo_groups
-from magnetar.client import OrderRefused
+from magnetar.client import OperationRefused
 from magnetar.kafka.groups.events import GroupOffset
 from magnetar.kafka.groups.resets import GroupResets
 from magnetar.kafka.protocol.apis import ApiKey
@@ -124,7 +124,7 @@ async def test_the_topic_stays_hidden_while_a_coordinator_does_not_respond(clust
     with monkeypatch.context() as patch:
         patch.setattr(undo_groups, "WAIT_S", 0.0)
         patch.setattr(GroupResets, "restore", failing)
-        with pytest.raises(OrderRefused, match="coordinator"):
+        with pytest.raises(OperationRefused, match="coordinator"):
             await cluster.admin.topics.restore("orders", cluster.at)
     assert await cluster.admin.topics.list() == []
     await cluster.admin.topics.restore("orders", cluster.at)

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from magnetar.bookie.deleted import expiry
-from magnetar.client import EARLIEST, LATEST, DeadLetter, OrderRefused
+from magnetar.client import EARLIEST, LATEST, DeadLetter, OperationRefused
 from magnetar.metadata.model.codec import decode_topic, encode_restored, encode_topic
 from magnetar.metadata.model.records import Restored
 from magnetar.metadata.store import Delete, Put
@@ -163,7 +163,7 @@ async def test_an_erasure_covers_earlier_topics_and_waits_for_a_bookie_that_is_d
     assert not state.complete
     assert [problem.partition(":")[0] for problem in state.unreachable] == ["bookie bookie0 is down"]
     assert await cluster.stored("bookie1") == others
-    with pytest.raises(OrderRefused, match="was erased"):
+    with pytest.raises(OperationRefused, match="was erased"):
         await cluster.admin.topics.restore("t", at, as_topic="u")
 
     await cluster.send("t", [3])

@@ -7,7 +7,7 @@ from broker.undo.test_restore_at import begun, with_backlog
 from broker.undo.test_same_topic import cancel, published, schedule
 
 from magnetar.broker.undo.old_shard import OldShard
-from magnetar.client import LATEST, OrderRefused, TopicNotFound
+from magnetar.client import LATEST, OperationRefused, TopicNotFound
 from magnetar.ledger.client import ReadError
 from testing.broker_world import eventually
 
@@ -106,5 +106,5 @@ async def test_a_cancelled_message_stays_cancelled(cluster, deleted):
 @pytest.mark.parametrize("subscription", [None, "s"])
 async def test_what_still_exists_has_no_last_position(cluster, subscription):
     at = await with_backlog(cluster)
-    with pytest.raises(OrderRefused, match="has not been deleted"):
+    with pytest.raises(OperationRefused, match="has not been deleted"):
         await cluster.admin.topics.restore("t", at, as_topic="u", subscription=subscription, last_positions=True)

@@ -7,7 +7,7 @@ import pytest
 from broker.undo.test_restore_at import begun
 
 from magnetar.broker.undo.new_shard import NewShard
-from magnetar.client import LATEST, AlreadyExists, InvalidArgument, OrderRefused, TransactionAborted
+from magnetar.client import LATEST, AlreadyExists, InvalidArgument, OperationRefused, TransactionAborted
 from magnetar.kafka.protocol.apis import ApiKey
 from magnetar.kafka.protocol.errors import ErrorCode
 from testing.broker_world import PATIENCE_S, eventually
@@ -84,7 +84,7 @@ async def test_subscriptions_get_the_later_messages_again_and_the_dry_run_counts
     assert await merge(cluster, at) == planned
     assert await cluster.backlog("t", "old", 4) == [3, 4, 5, 6]
     assert await cluster.backlog("t", "new", 1) == [6]
-    with pytest.raises(OrderRefused, match="already been restored"):
+    with pytest.raises(OperationRefused, match="already been restored"):
         await merge(cluster, at)
     assert await cluster.numbers("t") == list(range(7))
 
@@ -148,7 +148,7 @@ async def test_an_interrupted_merge_keeps_the_later_messages(cluster, monkeypatc
     await cluster.send("t", [2, 3])
     with monkeypatch.context() as patch:
         patch.setattr(NewShard, "finish", failing)
-        with pytest.raises(OrderRefused):
+        with pytest.raises(OperationRefused):
             await merge(cluster, at)
     if is_cancelled:
         await cluster.admin.topics.cancel_restore("t")
@@ -198,12 +198,12 @@ async def test_a_topic_stays_compacted_if_its_client_has_made_the_later_one_comp
 
 async def test_a_merge_that_cannot_finish_leaves_the_new_topic_alone(cluster):
     await cluster.send("t", [0])
-    with pytest.raises(OrderRefused, match="has not been deleted"):
+    with pytest.raises(OperationRefused, match="has not been deleted"):
         await cluster.admin.topics.restore("t", await cluster.moment(), merge=True)
     at = await delete(cluster)
     await cluster.send("t", [1])
     await cluster.admin.topics.policy("t", erase_deleted="on")
-    with pytest.raises(OrderRefused, match="would not keep"):
+    with pytest.raises(OperationRefused, match="would not keep"):
         await merge(cluster, at)
     with pytest.raises(InvalidArgument, match="leave out --as"):
         await merge(cluster, at, as_topic="other")

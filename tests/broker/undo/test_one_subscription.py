@@ -7,7 +7,7 @@ from broker.undo.test_restore_at import NS, Model, begun, with_backlog
 
 from magnetar.broker.undo.backlog_task import SubscriptionRestore
 from magnetar.broker.undo.cursors import LaterChanges
-from magnetar.client import EARLIEST, LATEST, AlreadyExists, InvalidArgument, OrderRefused, SubscriptionNotFound
+from magnetar.client import EARLIEST, LATEST, AlreadyExists, InvalidArgument, OperationRefused, SubscriptionNotFound
 from magnetar.node.authorization import Caller
 from magnetar.node.rpc import Context, RpcError
 from magnetar.pulsar.topics import is_listed
@@ -167,10 +167,10 @@ async def test_a_scope_that_does_not_fit_is_refused(cluster):
             await topics.restore("t", at, subscription="s", only=only)
     with pytest.raises(InvalidArgument, match="--subscription"):
         await topics.restore("t", at, as_topic="u", former_filter=True)
-    with pytest.raises(OrderRefused, match="no change of the filter"):
+    with pytest.raises(OperationRefused, match="no change of the filter"):
         await topics.restore("t", at, subscription="s", former_filter=True)
     await cluster.admin.subscriptions.delete("t", "s")
-    with pytest.raises(OrderRefused, match="whole backlog"):
+    with pytest.raises(OperationRefused, match="whole backlog"):
         await topics.restore("t", at, subscription="s", former_filter=True)
 
 
@@ -292,7 +292,7 @@ async def test_cancelled_messages_become_due_in_a_copy_and_all_others_in_the_top
     await cluster.admin.subscriptions.skip("t.later", "schedule", count=1)
     await cluster.send("t", [102], deliver_after=0.1)
     assert await cluster.backlog("t", "s", 16) == [*range(5, 20), 102]
-    with pytest.raises(OrderRefused, match="no such scheduled message"):
+    with pytest.raises(OperationRefused, match="no such scheduled message"):
         await cluster.admin.topics.restore("t.later", await cluster.moment(), subscription="schedule")
     restored = await cluster.admin.topics.restore("t.later", at, subscription="schedule")
     assert (restored.messages, restored.scheduled_messages) == (0, 1)

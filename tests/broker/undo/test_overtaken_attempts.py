@@ -10,7 +10,7 @@ from broker.undo.test_restore_at import NS, with_backlog
 
 from magnetar.broker.tier.hidden_topic import HiddenTopic
 from magnetar.broker.undo.new_shard import NewShard
-from magnetar.client import AlreadyExists, OrderRefused
+from magnetar.client import AlreadyExists, OperationRefused
 
 
 @pytest.fixture
@@ -31,7 +31,7 @@ class Restores:
 
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(NewShard, "append", failing)
-            with pytest.raises(OrderRefused, match="run the command again"):
+            with pytest.raises(OperationRefused, match="run the command again"):
                 await self.whole()
 
     async def overtaken_by(self, rival):
@@ -62,7 +62,7 @@ async def test_it_says_that_the_topic_exists_if_the_other_attempt_has_finished(c
 
 async def test_it_does_not_start_a_cancelled_restore_again(cluster, restores):
     await restores.interrupted()
-    with pytest.raises(OrderRefused, match="was cancelled"):
+    with pytest.raises(OperationRefused, match="was cancelled"):
         await restores.overtaken_by(lambda: cluster.admin.topics.cancel_restore("u"))
     assert await cluster.broker.topics.find(f"{NS}/u") is None
 
@@ -72,7 +72,7 @@ async def test_it_has_to_start_again_if_the_source_was_split_during_the_interrup
     await cluster.admin.topics.split("t")
     await cluster.send("t", range(20, 30))
     await cluster.moment()
-    with pytest.raises(OrderRefused, match=r"its source has new shards .*cancel-restore public/default/u"):
+    with pytest.raises(OperationRefused, match=r"its source has new shards .*cancel-restore public/default/u"):
         await restores.whole()
     await cluster.admin.topics.cancel_restore("u")
     await restores.whole()
@@ -88,7 +88,7 @@ async def test_it_counts_again_if_the_topic_limit_was_written_meanwhile(cluster,
 
 async def test_it_names_a_topic_limit_that_was_reached_meanwhile(cluster, restores):
     await cluster.admin.limits.namespace(NS, topics=10)
-    with pytest.raises(OrderRefused, match="has reached its topic limit"):
+    with pytest.raises(OperationRefused, match="has reached its topic limit"):
         await restores.overtaken_by(lambda: cluster.admin.limits.namespace(NS, topics=1))
     assert await cluster.broker.topics.find(f"{NS}/u") is None
 

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from magnetar.client import EARLIEST, LATEST, OrderRefused
+from magnetar.client import EARLIEST, LATEST, OperationRefused
 from magnetar.pipelines import Pipeline
 from magnetar.pipelines._runtime.runner import PipelineRun
 from magnetar.pipelines._state.changelog import is_running
@@ -146,7 +146,7 @@ async def test_two_deletions_are_undone_beginning_with_the_last(cluster, shards,
     assert await sums(cluster) == dict.fromkeys("abcdefgh", 127)
     assert (await describe_pipeline(cluster.client, "p")).missing_rows == 0
     for time in times:
-        with pytest.raises(OrderRefused, match="already been restored"):
+        with pytest.raises(OperationRefused, match="already been restored"):
             await topics.restore("t", time, last_positions=True, merge=True)
 
 

@@ -9,7 +9,7 @@ from datetime import timedelta
 import pytest
 
 from magnetar.broker.undo.new_shard import NewShard
-from magnetar.client import EARLIEST, LATEST, AlreadyExists, InvalidArgument, OrderRefused, TopicNotFound
+from magnetar.client import EARLIEST, LATEST, AlreadyExists, InvalidArgument, OperationRefused, TopicNotFound
 from magnetar.node.authorization import Caller
 from magnetar.node.rpc import Context, RpcError
 from magnetar.v1.undo_pb2 import RestoreTopicAtRequest
@@ -166,7 +166,7 @@ async def test_a_loss_is_named_and_must_be_accepted(cluster):
     planned = await cluster.admin.topics.restore("t", at, as_topic="u", dry_run=True)
     assert (planned.messages, planned.lost_messages) == (10, 10)
     assert "offsets 0 to 9" in planned.problems[0]
-    with pytest.raises(OrderRefused, match="--accept-loss"):
+    with pytest.raises(OperationRefused, match="--accept-loss"):
         await cluster.admin.topics.restore("t", at, as_topic="u")
     assert await cluster.broker.topics.find("public/default/u") is None
     assert await cluster.admin.topics.restore("t", at, as_topic="u", accept_loss=True) == planned
@@ -319,15 +319,15 @@ async def test_an_interrupted_restore_continues_and_can_be_deleted(cluster, monk
         await append(shard, payload, **options)
 
     monkeypatch.setattr(NewShard, "append", failing)
-    with pytest.raises(OrderRefused, match="run the command again"):
+    with pytest.raises(OperationRefused, match="run the command again"):
         await cluster.admin.topics.restore("t", at, as_topic="u")
     assert await cluster.admin.topics.list() == [f"{NS}/t"]
-    with pytest.raises(OrderRefused, match="unfinished restore"):
+    with pytest.raises(OperationRefused, match="unfinished restore"):
         await cluster.admin.topics.restore("t", at + timedelta(microseconds=1), as_topic="u")
     await cluster.admin.topics.restore("t", at, as_topic="u")
     assert len(appended) == 25, "the closed segment is not copied again"
     assert await cluster.backlog("u", "s", 15) == list(range(5, 20))
-    with pytest.raises(OrderRefused):
+    with pytest.raises(OperationRefused):
         await cluster.admin.topics.restore("t", at, as_topic="v")
     await cluster.admin.topics.delete("v")
     assert await cluster.broker.topics.find(f"{NS}/v") is None
@@ -340,7 +340,7 @@ async def test_a_wrong_time_is_explained(cluster):
     for time, error, text in [
         (early, TopicNotFound, "choose a time from .* until 20"),
         (await cluster.moment(), TopicNotFound, "choose a time from"),
-        (at - timedelta(days=1), OrderRefused, "earliest="),
+        (at - timedelta(days=1), OperationRefused, "earliest="),
         (at + timedelta(hours=1), InvalidArgument, "time zone"),
         (at.replace(tzinfo=None), InvalidArgument, "time zone"),
     ]:
@@ -368,7 +368,7 @@ async def test_a_time_before_reused_offsets_is_refused_and_beyond_the_reach(clus
     at = await with_backlog(cluster)
     cluster.ahead_us = 3600 * 1_000_000
     await cluster.rebuild(at_us=int(at.timestamp() * 1e6))
-    with pytest.raises(OrderRefused, match="used twice"):
+    with pytest.raises(OperationRefused, match="used twice"):
         await cluster.admin.topics.restore("t", at, as_topic="u")
     await eventually(lambda: all(one._registered.history_from_us for one in cluster.bookies.values()))
     assert 0 < (await cluster.admin.cluster.undo_window()).reach_s < 60

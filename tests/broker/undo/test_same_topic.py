@@ -6,7 +6,7 @@ import pytest
 from broker.undo.test_restore_at import NS, begun
 
 from magnetar.broker.undo.new_shard import NewShard
-from magnetar.client import AlreadyExists, OrderRefused
+from magnetar.client import AlreadyExists, OperationRefused
 
 
 async def load(cluster, count):
@@ -66,7 +66,7 @@ async def test_a_second_attempt_knows_that_the_first_has_left_out_a_message(clus
 
     with monkeypatch.context() as patch:
         patch.setattr(NewShard, "finish", failing)
-        with pytest.raises(OrderRefused):
+        with pytest.raises(OperationRefused):
             await cluster.admin.topics.restore("t", at)
     assert "named producers" in (await cluster.admin.topics.restore("t", at)).notices[0]
 

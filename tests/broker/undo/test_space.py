@@ -7,7 +7,7 @@ from broker.undo.test_restore_at import NS, with_backlog
 
 from magnetar.bookie.storage.disk import DiskUsage
 from magnetar.broker.undo import new_shard, restore_task, space
-from magnetar.client import EARLIEST, AlreadyExists, DeadLetter, OrderRefused
+from magnetar.client import EARLIEST, AlreadyExists, DeadLetter, OperationRefused
 from magnetar.metadata.model.records import BookieRegistration, BookieState
 from testing.broker_world import eventually, sampled
 
@@ -60,7 +60,7 @@ async def test_a_copy_waits_visibly_and_keeps_its_source_while_others_publish(cl
     assert any(f"cancel-restore {NS}/u" in one for one in (await cluster.admin.cluster.health(fresh=True)).notices)
     await cluster.fill_disks(0.5)
     assert (await waiting).problems == ()
-    with pytest.raises(OrderRefused, match="not being restored"):
+    with pytest.raises(OperationRefused, match="not being restored"):
         await cluster.admin.topics.cancel_restore("u")
     assert await cluster.backlog("u", "s", 15) == list(range(5, 20))
 
@@ -76,7 +76,7 @@ async def test_a_copy_continues_on_added_bookies(cluster, waiting):
 async def test_a_cancelled_restore_leaves_no_topic_and_can_be_repeated(cluster, waiting):
     await cluster.admin.topics.cancel_restore("u", dry_run=True)
     await cluster.admin.topics.cancel_restore("u")
-    with pytest.raises(OrderRefused, match="cancelled"):
+    with pytest.raises(OperationRefused, match="cancelled"):
         await waiting
     assert await cluster.broker.topics.find(f"{NS}/u") is None
     await cluster.fill_disks(0.5)
@@ -85,7 +85,7 @@ async def test_a_cancelled_restore_leaves_no_topic_and_can_be_repeated(cluster, 
 
 async def test_an_erasure_stops_the_restore_and_names_its_copy(cluster, waiting):
     await cluster.admin.topics.erase("t", wait=False)
-    with pytest.raises(OrderRefused, match="erased during the restore"):
+    with pytest.raises(OperationRefused, match="erased during the restore"):
         await waiting
     assert (await cluster.admin.topics.erase("t", dry_run=True)).copies[0].startswith(f"{NS}/u ")
 

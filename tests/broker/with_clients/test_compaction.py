@@ -16,7 +16,7 @@ from magnetar.client import (
     DeadLetter,
     InvalidArgument,
     MessageId,
-    OrderRefused,
+    OperationRefused,
     TopicNotFound,
     connect,
     sync,
@@ -123,7 +123,7 @@ async def test_a_subscription_gets_every_message_and_after_a_seek_the_remaining_
 
     async with consumer:
         await publish(client, "xaxbxx")
-        with pytest.raises(OrderRefused, match="subscription s has not acknowledged"):
+        with pytest.raises(OperationRefused, match="subscription s has not acknowledged"):
             await compact(client)
         assert await take(6) == list(range(6))
         monkeypatch.undo()
@@ -202,7 +202,7 @@ async def test_earlier_messages_without_a_key_are_kept(client):
     await client.admin.topics.create("earlier")
     async with client.producer("earlier") as producer:
         await producer.send_many([b"1", b"2", b"3", b"4"], [None, "a", None, "a"])
-    with pytest.raises(OrderRefused, match="--cleanup compact"):
+    with pytest.raises(OperationRefused, match="--cleanup compact"):
         await client.admin.topics.compact("earlier")
     await client.admin.topics.policy("earlier", cleanup="compact")
     await client.admin.topics.compact("earlier", wait=True)
@@ -389,14 +389,14 @@ async def test_a_view_has_a_key_that_leaves_a_sealed_shard_while_the_view_loads(
 
 async def test_a_view_that_outgrows_its_limit_fails_on_every_access(client):
     await publish(client, "ab")
-    with pytest.raises(OrderRefused, match="raise max_bytes"):
+    with pytest.raises(OperationRefused, match="raise max_bytes"):
         await client.table(TOPIC, max_bytes=200).__aenter__()
     async with client.table(TOPIC, max_bytes=400) as table:
         changes = table.changes()
         await publish(client, "c")
-        with pytest.raises(OrderRefused, match="raise max_bytes"):
+        with pytest.raises(OperationRefused, match="raise max_bytes"):
             await anext(changes)
-        with pytest.raises(OrderRefused, match="raise max_bytes"):
+        with pytest.raises(OperationRefused, match="raise max_bytes"):
             table.get("a")
     with pytest.raises(TopicNotFound):
         await client.table("missing").__aenter__()

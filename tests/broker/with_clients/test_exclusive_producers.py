@@ -6,7 +6,7 @@ from datetime import timedelta
 
 import pytest
 
-from magnetar.client import LATEST, Client, InvalidArgument, OrderRefused, ProducerFenced, connect
+from magnetar.client import LATEST, Client, InvalidArgument, OperationRefused, ProducerFenced, connect
 from magnetar.managed_log.log import ManagedLog
 from magnetar.node.rpc import RpcError
 from magnetar.v1 import common_pb2
@@ -157,9 +157,9 @@ async def test_scheduled_messages_wait_until_the_topic_is_shared(client):
 async def test_added_partitions_and_exclusive_access_exclude_each_other(client):
     await client.admin.topics.create("parts", partitions=2)
     async with client.producer("parts", access="exclusive"):
-        with pytest.raises(OrderRefused, match="topics share"):
+        with pytest.raises(OperationRefused, match="topics share"):
             await client.admin.topics.add_partitions("parts", total=3)
     await client.admin.topics.share("parts")
     await client.admin.topics.add_partitions("parts", total=3)
-    with pytest.raises(OrderRefused, match="added partitions"):
+    with pytest.raises(OperationRefused, match="added partitions"):
         await client.producer("parts", access="exclusive").__aenter__()

@@ -7,7 +7,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 
 import pytest
 
-from magnetar.client import EARLIEST, ConsumerBusy, OrderRefused, connect
+from magnetar.client import EARLIEST, ConsumerBusy, OperationRefused, connect
 from testing.broker_world import PATIENCE_S, TOPIC, eventually
 
 OLD, NEW = {"type": "paid"}, {"type": ["paid", "refunded"]}
@@ -118,7 +118,7 @@ async def test_a_rollback_needs_confirmation_and_drops_what_waited_for_new_worke
     await publish(client, ["refunded", *["created"] * 6, "paid"])
     async with worker(client, kind, OLD, handled):
         await until_cause(client, "former-filter")
-        with pytest.raises(OrderRefused, match="allow_drop"):
+        with pytest.raises(OperationRefused, match="allow_drop"):
             await set_filter(TOPIC, "mail", OLD)
         await set_filter(TOPIC, "mail", OLD, allow_drop=True, dry_run=True)
         assert "former-filter" in await codes(client)

@@ -7,7 +7,7 @@ from unittest.mock import patch
 
 import pytest
 
-from magnetar.client import EARLIEST, LATEST, InvalidArgument, OrderRefused, RetriableError, connect
+from magnetar.client import EARLIEST, LATEST, InvalidArgument, OperationRefused, RetriableError, connect
 from magnetar.client._admin import redrive
 from magnetar.client.consumer import StreamConsumer, core_of
 from testing.broker_world import PATIENCE_S, eventually
@@ -132,7 +132,7 @@ async def test_it_does_not_claim_to_be_done_while_it_cannot_read(client, monkeyp
         with pytest.raises(RetriableError, match="another consumer"):
             await client.admin.topics.redrive(DEAD, reason="Error1")
     await client.admin.subscriptions.pause(DEAD, "redrive")
-    with pytest.raises(OrderRefused, match="subscriptions resume"):
+    with pytest.raises(OperationRefused, match="subscriptions resume"):
         await client.admin.topics.redrive(DEAD, reason="Error1")
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from magnetar.client import EARLIEST, LATEST, OrderRefused, connect
+from magnetar.client import EARLIEST, LATEST, OperationRefused, connect
 from testing.broker_world import PATIENCE_S
 
 
@@ -14,7 +14,7 @@ async def client(broker):
 
 async def refused(change, *arguments, match, **options):
     for dry_run in (True, False):
-        with pytest.raises(OrderRefused, match=match):
+        with pytest.raises(OperationRefused, match=match):
             await change(*arguments, dry_run=dry_run, **options)
 
 

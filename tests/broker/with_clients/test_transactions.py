@@ -14,7 +14,7 @@ from magnetar.client import (
     Client,
     InvalidArgument,
     MessageTooLarge,
-    OrderRefused,
+    OperationRefused,
     Producer,
     ProducerFenced,
     TransactionAborted,
@@ -316,7 +316,7 @@ async def test_an_operator_sees_and_aborts_an_open_transaction(client, producer)
         pass
     await admin.abort(waiting.id, release=True)
     for call in (admin.describe, admin.abort):
-        with pytest.raises(OrderRefused, match="no such transaction"):
+        with pytest.raises(OperationRefused, match="no such transaction"):
             await call(waiting.id)
 
 
@@ -324,7 +324,7 @@ async def test_a_committed_transaction_cannot_be_aborted(client, producer):
     done = await opened(client, producer, b"kept")
     await done.commit()
     await done.abort()
-    with pytest.raises(OrderRefused, match="no open transaction"):
+    with pytest.raises(OperationRefused, match="no open transaction"):
         await client.admin.transactions.abort(done.id)
     assert await read(client) == [b"kept"]
 

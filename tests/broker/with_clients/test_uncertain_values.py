@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from magnetar.client import LATEST, Client, OrderRefused, connect, sync
+from magnetar.client import LATEST, Client, OperationRefused, connect, sync
 from magnetar.client._fetcher.retention_gaps import RetentionGaps, StoredShard
 from magnetar.client._fetcher.table_fetcher import TableFetcher
 from magnetar.wire.slots import SLOTS, slot_of
@@ -63,7 +63,7 @@ async def test_a_view_refuses_only_the_uncertain_value_until_it_is_published_aga
         assert LOST in view
         assert [json.loads(view[key])["n"] for key in (BUSY, QUIET)] == [2, 1]
         for read in (lambda: view[LOST], lambda: view.get(LOST.encode()), view.snapshot):
-            with pytest.raises(OrderRefused, match=REFUSAL):
+            with pytest.raises(OperationRefused, match=REFUSAL):
                 read()
         changes = view.changes()
         await write(client, LOST, 3)
@@ -87,7 +87,7 @@ async def test_a_running_view_notices_a_gap_in_a_shard_that_it_opens_late(client
         for fetcher in late:
             fetcher.start()
         await eventually(lambda: json.loads(view[BUSY])["n"] == 2)
-        with pytest.raises(OrderRefused, match=REFUSAL):
+        with pytest.raises(OperationRefused, match=REFUSAL):
             view[LOST]
 
 
@@ -100,7 +100,7 @@ async def test_a_query_fails_until_the_uncertain_key_is_deleted(client, broker) 
             return read_sql("SELECT id FROM users ORDER BY n", client=blocking, tables=["users"]).to_pylist()
 
     await lose_newer_value(client, broker)
-    with pytest.raises(OrderRefused, match=REFUSAL):
+    with pytest.raises(OperationRefused, match=REFUSAL):
         await asyncio.to_thread(query)
     async with client.producer(TOPIC) as producer:
         await producer.delete(LOST)
@@ -119,7 +119,7 @@ async def test_a_pipeline_stops_at_each_start_until_the_key_is_published_again(c
     await lose_newer_value(client, broker)
     await write(client, LOST, 0, topic="clicks")
     for _ in range(2):
-        with pytest.raises(OrderRefused, match=REFUSAL):
+        with pytest.raises(OperationRefused, match=REFUSAL):
             await PipelineRun(client, pipeline, wait=False).run()
     await write(client, LOST, 3)
     await PipelineRun(client, pipeline, wait=False).run()

@@ -7,7 +7,7 @@ import subprocess
 
 import pytest
 
-from magnetar.client import InvalidArgument, OrderRefused, connect
+from magnetar.client import InvalidArgument, OperationRefused, connect
 from magnetar.metadata.cluster.feature_level import raise_level
 from magnetar.metadata.model.codec import encode_loss
 from magnetar.metadata.model.levels import NEWEST_LEVEL
@@ -41,7 +41,7 @@ async def test_maintenance_and_the_time_for_deleted_data_are_stored_beside_the_o
         assert (await admin.cluster.repair()).keep_deleted == 600
         with pytest.raises(InvalidArgument, match="at most 7 days"):
             await admin.bookies.maintenance("bookie0", "8d")
-        with pytest.raises(OrderRefused, match="no such bookie"):
+        with pytest.raises(OperationRefused, match="no such bookie"):
             await admin.bookies.maintenance("bookie9", "1h")
 
 

@@ -11,7 +11,7 @@ from magnetar.client._transport import bootstrap
 from magnetar.client._transport.bootstrap import Brokers
 from magnetar.client._transport.broker_error import REFUSED, BrokerError, unavailable
 from magnetar.client.admin import BookieServers, BrokerServers, Topics
-from magnetar.client.errors import OrderRefused
+from magnetar.client.errors import OperationRefused
 from magnetar.v1 import admin_pb2, repair_pb2
 
 
@@ -116,5 +116,5 @@ async def test_a_bookie_is_decommissioned_although_the_answer_is_lost(lifetime: 
     await bookies.decommission("bookie0", dry_run=True)
     await bookies.decommission("bookie0")
     assert rpc.bookies == {"bookie1"}
-    with pytest.raises(OrderRefused, match="no such bookie"):
+    with pytest.raises(OperationRefused, match="no such bookie"):
         await bookies.decommission("bookie0")

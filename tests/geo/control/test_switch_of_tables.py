@@ -4,7 +4,7 @@ import pytest
 
 from magnetar.broker.geo.control import key_checks, lost_keys
 from magnetar.broker.geo.control.lost_keys import KeyComparison
-from magnetar.client import OrderRefused
+from magnetar.client import OperationRefused
 from magnetar.v1.geo_pb2 import ReplicateResponse
 from testing.geo_admin import paired, refused
 from testing.geo_links import copied, numbers, open_shards, publish
@@ -28,7 +28,7 @@ async def lose_first_key(regions: Regions, cleanup: str = "compact") -> None:
 async def test_a_missing_key_prevents_a_switch_until_the_topic_is_reseeded(linked: Regions) -> None:
     await lose_first_key(linked)
     for dry_run in (True, False):
-        with pytest.raises(OrderRefused, match=f"geo reseed {TOPIC}.*keys that west lacks: 1"):
+        with pytest.raises(OperationRefused, match=f"geo reseed {TOPIC}.*keys that west lacks: 1"):
             await (await linked.east.client()).admin.geo.switch(NAMESPACE, "west", dry_run=dry_run)
     await (await linked.west.client()).admin.geo.reseed(TOPIC, accept_loss=True)
     await copied(linked.west, 1)
@@ -52,7 +52,7 @@ async def test_a_switch_is_undone_if_compaction_is_turned_on_during_it(linked: R
 
     await lose_first_key(linked, "delete")
     linked.east.broker.geo.control.switching.stop_first.append(turn_on)
-    with pytest.raises(OrderRefused, match=r"was undone.*keys that west lacks: 1"):
+    with pytest.raises(OperationRefused, match=r"was undone.*keys that west lacks: 1"):
         await switch(linked.east)
     assert linked.east.record().is_primary
 
@@ -80,7 +80,7 @@ async def test_an_outdated_value_prevents_a_switch(linked: Regions) -> None:
     await copied(linked.west, 1)
     linked.east.link.intercept = lose_messages
     await publish(linked.east, [32])
-    with pytest.raises(OrderRefused, match="west has only an older value: 1"):
+    with pytest.raises(OperationRefused, match="west has only an older value: 1"):
         await switch(linked.east)
 
 

@@ -7,7 +7,7 @@ import pytest
 
 from magnetar.catalog.companion_topics import Role
 from magnetar.catalog.partitions import partition_shards
-from magnetar.client import OrderRefused
+from magnetar.client import OperationRefused
 from magnetar.metadata.model.records import Cleanup, LinkState, TopicPurpose, TopicRecord
 from magnetar.node.rpc import RpcError
 from magnetar.v1 import geo_pb2
@@ -58,7 +58,7 @@ async def test_companion_topics_keep_their_purpose_and_a_schedule_follows_its_to
         copy = await west.broker.topics.get(name)
         assert (copy.purpose, copy.source) == (purpose, TOPIC)
     topics = (await east.client()).admin.topics
-    with pytest.raises(OrderRefused, match="together with their topic"):
+    with pytest.raises(OperationRefused, match="together with their topic"):
         await topics.policy(f"{TOPIC}.later", geo="off")
     await topics.policy(TOPIC, geo="off")
     for site in (east, west):
@@ -87,7 +87,7 @@ async def test_the_standby_gets_the_effective_retention_and_cannot_change_it(reg
     await topic_when(west, lambda one: one.policy.keeping.ttl_us == HOUR_US)
     assert (await there.topics.policy(TOPIC)).geo_subscriptions == "billing"
     for change in ({"ttl": "1m"}, {"geo": "off"}, {"ttl": "1m", "dry_run": True}):
-        with pytest.raises(OrderRefused, match="change them at east"):
+        with pytest.raises(OperationRefused, match="change them at east"):
             await there.topics.policy(TOPIC, **change)
     await there.topics.policy(TOPIC, max_shards=4)
     assert (await there.topics.policy("shop/eu/local")).geo == "off"
@@ -99,7 +99,7 @@ async def test_a_topic_that_is_created_after_a_failover_replicates_the_same_subs
     await there.cluster.policy(geo_subscriptions="unrelated")
     await enable(regions)
     assert (await there.namespaces.policy(NAMESPACE)).geo_subscriptions == "*"
-    with pytest.raises(OrderRefused, match="change the policy at east"):
+    with pytest.raises(OperationRefused, match="change the policy at east"):
         await there.namespaces.policy(NAMESPACE, geo_subscriptions="audit")
     await here.namespaces.policy(NAMESPACE, geo_subscriptions="billing")
     known = regions.west.broker.topics.policies
@@ -117,7 +117,7 @@ async def test_a_topic_is_deleted_only_after_both_clusters_have_left_it_out(regi
     await publish(east, [0])
     await copied(west, 1)
     for topics in (here, there):
-        with pytest.raises(OrderRefused, match="--geo off"):
+        with pytest.raises(OperationRefused, match="--geo off"):
             await topics.delete(TOPIC)
     regions.cut()
     await here.policy(TOPIC, geo="off")
@@ -176,9 +176,9 @@ async def test_what_the_peer_could_not_follow_is_refused(regions: Regions) -> No
     await client.admin.topics.create(TOPIC)
     with pytest.raises(RpcError, match="replicated topic that has no partitions"):
         await east.broker.topics.with_partitions(TOPIC)
-    with pytest.raises(OrderRefused, match="active-active"):
+    with pytest.raises(OperationRefused, match="active-active"):
         await client.admin.topics.policy(TOPIC, cleanup="compact")
-    with pytest.raises(OrderRefused, match="active-active"):
+    with pytest.raises(OperationRefused, match="active-active"):
         async with client.producer(TOPIC, access="exclusive"):
             pass
 

@@ -22,7 +22,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
 from geo.roles.history import History
 
-from magnetar.client import LATEST, ClusterUnavailable, OrderRefused, Schema
+from magnetar.client import LATEST, ClusterUnavailable, OperationRefused, Schema
 from magnetar.client.sync import connect
 from testing.ports import free_ports
 from testing.released_version import released_environment
@@ -170,7 +170,7 @@ class Run:
                 standby.admin.geo.resume(NAMESPACE)
             self._wait_for_standby()
             for region in (primary, standby):
-                with suppress(OrderRefused, ClusterUnavailable):
+                with suppress(OperationRefused, ClusterUnavailable):
                     region.admin.topics.split(self.rng.choice(("stream", "queue", "avro")))
             applications.work(MESSAGES_MIN)
             if ends_with_failover:

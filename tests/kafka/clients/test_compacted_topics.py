@@ -15,7 +15,7 @@ from kafka import KafkaConsumer, TopicPartition
 from kafka.record import MemoryRecords
 
 from magnetar.catalog.partitions import Partitions
-from magnetar.client import OrderRefused
+from magnetar.client import OperationRefused
 from magnetar.kafka.protocol.apis import ApiKey
 from testing.broker_world import PATIENCE_S, eventually
 from testing.kafka_client import RawKafkaClient
@@ -192,7 +192,7 @@ async def test_a_topic_of_an_earlier_release_is_compacted_only_on_request(broker
     await asyncio.to_thread(configure, bootstrap, delete_retention_ms="4000")
     async with native.producer(TOPIC) as producer:
         await producer.send(b"no key")
-    with pytest.raises(OrderRefused, match="--requested"):
+    with pytest.raises(OperationRefused, match="--requested"):
         await native.admin.topics.compact(TOPIC)
     assert any("--requested --yes" in notice for notice in (await native.admin.cluster.health()).notices)
     if by == "operator":

@@ -16,7 +16,7 @@ from aiokafka import AIOKafkaProducer
 
 from magnetar.broker.compaction import key_listing, other_partitions
 from magnetar.catalog.partitions import partition_shards
-from magnetar.client import LATEST, OrderRefused, connect, sync
+from magnetar.client import LATEST, OperationRefused, connect, sync
 from magnetar.client._fetcher.table_fetcher import TableFetcher
 from magnetar.kafka.protocol.apis import ApiKey
 from magnetar.managed_log import partition_deletions
@@ -121,7 +121,7 @@ async def users(bootstrap, native, broker, monkeypatch) -> AsyncIterator[Users]:
 @pytest.mark.parametrize("mode", ["delete", "compact,delete", "few marks", "one partitioner without a budget"])
 async def test_every_table_agrees_with_the_model(users: Users, mode: str, seed: int, monkeypatch) -> None:
     rng, topics, spreads = random.Random(f"{mode} {seed}"), users.native.admin.topics, "partitioner" not in mode
-    refusals = (OrderRefused,) if mode == "few marks" else ()
+    refusals = (OperationRefused,) if mode == "few marks" else ()
     if refusals:
         monkeypatch.setattr(superseded, "EDGES_MAX", 2)
     elif not spreads:
@@ -145,7 +145,7 @@ async def test_every_table_agrees_with_the_model(users: Users, mode: str, seed: 
     await users.write(KEYS[0], crc32(KEYS[0].encode()) % PARTITIONS)  # A query needs a row to find the columns.
     with suppress(*refusals):
         assert await users.query() == users.expected()
-    with suppress(*[OrderRefused] * spreads):
+    with suppress(*[OperationRefused] * spreads):
         assert await users.pipeline() == users.expected()
 
 
@@ -193,7 +193,7 @@ async def test_a_pipeline_refuses_a_superseded_value_until_its_key_is_deleted_ag
     await users.write(KEYS[0], 1, deletes=True)
     await users.expire(1)
     assert await users.view() == await users.query() == {KEYS[1]: 1}
-    with pytest.raises(OrderRefused, match=REFUSAL):
+    with pytest.raises(OperationRefused, match=REFUSAL):
         await users.pipeline()
     await users.write(KEYS[0], 2, deletes=True)
     assert await users.pipeline() == {KEYS[1]: 1}
@@ -206,7 +206,7 @@ async def test_values_from_before_a_deletion_without_a_comparison_are_uncertain(
     await users.expire(1)
     async with users.native.table(TOPIC) as view:
         assert json.loads(view["bob"])["n"] == 3
-        with pytest.raises(OrderRefused, match=REFUSAL):
+        with pytest.raises(OperationRefused, match=REFUSAL):
             view["ann"]
 
 

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 from confluent_kafka import Consumer, TopicPartition
 
-from magnetar.client import InvalidArgument, OrderRefused, SubscriptionNotFound, connect
+from magnetar.client import InvalidArgument, OperationRefused, SubscriptionNotFound, connect
 from magnetar.kafka.groups import lag as group_lag
 from magnetar.kafka.protocol.apis import ApiKey
 from magnetar.kafka.protocol.errors import ErrorCode
@@ -40,7 +40,7 @@ async def test_a_group_is_listed_and_described_beside_subscriptions(client, admi
     assert (consumer.consumer, consumer.shard, consumer.client) == (client.member_id, cursor.shard, "test 127.0.0.1")
     subscriptions = admin.admin.subscriptions
     for asked in (subscriptions.delete, subscriptions.explain, subscriptions.peek):
-        with pytest.raises(OrderRefused, match="kafka-consumer-groups"):
+        with pytest.raises(OperationRefused, match="kafka-consumer-groups"):
             await asked("orders", GROUP)
     assert await subscriptions.explain("orders") == [], "a topic that only Kafka clients read is no problem"
 

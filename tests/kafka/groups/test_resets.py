@@ -4,7 +4,15 @@ import json
 
 import pytest
 
-from magnetar.client import EARLIEST, LATEST, InvalidArgument, OffsetChange, OrderRefused, SubscriptionNotFound, connect
+from magnetar.client import (
+    EARLIEST,
+    LATEST,
+    InvalidArgument,
+    OffsetChange,
+    OperationRefused,
+    SubscriptionNotFound,
+    connect,
+)
 from magnetar.kafka.protocol.apis import ApiKey
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.text.offset_changes import effect
@@ -57,11 +65,11 @@ async def test_a_plan_is_applied_exactly_and_can_be_repeated(client, native, res
 async def test_an_outdated_plan_is_refused(client, reset):
     plan = await reset(EARLIEST, dry_run=True)
     await client.commit(5)
-    with pytest.raises(OrderRefused, match="partition 0 has changed since the preview"):
+    with pytest.raises(OperationRefused, match="partition 0 has changed since the preview"):
         await reset(plan=plan)
     plan = await reset(EARLIEST, dry_run=True)
     await delete_records(client, 1)
-    with pytest.raises(OrderRefused, match="does not have offset 0 any more"):
+    with pytest.raises(OperationRefused, match="does not have offset 0 any more"):
         await reset(plan=plan)
     assert await client.committed() == 5
 
@@ -72,14 +80,14 @@ async def test_a_group_with_members_is_refused(client, bootstrap, reset, protoco
     async with IncrementalClient(bootstrap, "one") as incremental:
         await (client.enter() if protocol == "classic" else incremental.beat_until(1))
         for options in ({"plan": plan}, {"to": EARLIEST, "dry_run": True}):
-            with pytest.raises(OrderRefused, match="it has 1 member: stop its consumers first"):
+            with pytest.raises(OperationRefused, match="it has 1 member: stop its consumers first"):
                 await reset(**options)
     assert await client.committed() == 4
 
 
 async def test_only_the_selected_partitions_change(client, native, reset):
     await native.admin.topics.add_partitions("orders", total=3)
-    with pytest.raises(OrderRefused, match="no offset to shift in partition 1"):
+    with pytest.raises(OperationRefused, match="no offset to shift in partition 1"):
         await reset(shift=1)
     assert await reset(EARLIEST, partitions=[2]) == (OffsetChange(2, None, 0, 0, 0),)
     assert [await client.committed(partition=one) for one in range(3)] == [4, -1, 0]
@@ -95,7 +103,7 @@ async def test_a_reset_creates_no_group(native, reset):
     for topic, group in ("orders", "typo"), ("shop/eu/orders", GROUP):
         with pytest.raises(SubscriptionNotFound, match=r"has no offsets in this topic.*kafka-consumer-groups"):
             await subscriptions.reset_offsets(topic, group, EARLIEST)
-    with pytest.raises(OrderRefused, match="subscriptions seek"):
+    with pytest.raises(OperationRefused, match="subscriptions seek"):
         await subscriptions.reset_offsets("orders", "mailer", EARLIEST)
     with pytest.raises(InvalidArgument, match="is empty"):
         await subscriptions.reset_offsets("orders", "", EARLIEST)

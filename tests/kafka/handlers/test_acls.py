@@ -17,7 +17,7 @@ from confluent_kafka.admin import (
     ResourceType,
 )
 
-from magnetar.client import KafkaAcl, OrderRefused
+from magnetar.client import KafkaAcl, OperationRefused
 from magnetar.kafka.protocol.apis import ApiKey
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.kafka.protocol.principals import principal_of, user_of
@@ -84,7 +84,7 @@ def granted(broker, principal: str = "token:ann") -> set[tuple[str, str]]:
 async def test_no_acl_is_accepted_while_access_control_is_off(broker, client, native):
     await native.admin.access.mode("off")
     assert await client.create(acl(), acl(resource_type=GROUP)) == [ErrorCode.SECURITY_DISABLED] * 2
-    with pytest.raises(OrderRefused, match="access mode observe"):
+    with pytest.raises(OperationRefused, match="access mode observe"):
         await native.admin.access.kafka_acls.create(KafkaAcl("token:ann", "read", "group", "g"))
     assert await client.names() == []
 

@@ -10,7 +10,7 @@ from aiokafka.admin import AIOKafkaAdminClient, NewPartitions
 from magnetar.broker.tier.restore import is_valid_layout
 from magnetar.catalog.partition_records import PartitionRecords
 from magnetar.catalog.partitions import Partitions, partition_shards, with_added_shards
-from magnetar.client import LATEST, OrderRefused
+from magnetar.client import LATEST, OperationRefused
 from magnetar.kafka.partitions.topic_ids import TopicIds
 from magnetar.kafka.protocol.apis import ApiKey
 from magnetar.kafka.protocol.errors import ErrorCode
@@ -140,9 +140,9 @@ async def test_what_cannot_be_added_is_refused_with_a_remedy(native):
     topics = native.admin.topics
     await topics.create("elastic", shards=2)
     await topics.create("orders", partitions=3)
-    with pytest.raises(OrderRefused, match="magnetar topics split"):
+    with pytest.raises(OperationRefused, match="magnetar topics split"):
         await topics.add_partitions("elastic", total=3)
-    with pytest.raises(OrderRefused, match="cannot be reduced"):
+    with pytest.raises(OperationRefused, match="cannot be reduced"):
         await topics.add_partitions("orders", total=2)
     assert await topics.add_partitions("orders", total=9, dry_run=True) == 6
     assert await topics.add_partitions("orders", total=3) == 0

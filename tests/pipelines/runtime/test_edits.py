@@ -13,7 +13,7 @@ from itertools import count
 import duckdb
 import pytest
 
-from magnetar.client import EARLIEST, LATEST, InvalidArgument, OrderRefused, TopicNotFound, connect
+from magnetar.client import EARLIEST, LATEST, InvalidArgument, OperationRefused, TopicNotFound, connect
 from magnetar.pipelines import DuckDB, Pipeline
 from magnetar.pipelines._model.functions import StepFailed
 from magnetar.pipelines._runtime import instance, runner
@@ -253,7 +253,7 @@ async def test_state_whose_input_is_gone_is_discarded_only_on_request(shop):
         assert "cannot start" in (await shop.actions(queries)).values()
         with pytest.raises(InvalidArgument, match=f"were deleted.*{option}"):
             await shop.run(queries)
-    with pytest.raises(OrderRefused, match=r"were deleted.*totals.*--accept-loss"):
+    with pytest.raises(OperationRefused, match=r"were deleted.*totals.*--accept-loss"):
         await reset_pipeline(shop.client, shop.name, EARLIEST)
     await shop.run(queries, no_rebuild=["copy"])
     await shop.check({"totals": TOTALS, "copy": "SELECT id, price * (1 + id // 4) FROM orders"})

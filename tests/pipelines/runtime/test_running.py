@@ -26,7 +26,7 @@ from magnetar.client import (
     ClusterUnavailable,
     InvalidArgument,
     MessageId,
-    OrderRefused,
+    OperationRefused,
     ProducerFenced,
     Schema,
     connect,
@@ -280,7 +280,7 @@ async def test_a_second_instance_stands_by_and_takes_over(client):
                 await results.receive()
             standing_by = asyncio.create_task(second.run())
             assert await lines.get() == "another instance is running; this one is on standby"
-            with pytest.raises(OrderRefused, match="stop it first"):
+            with pytest.raises(OperationRefused, match="stop it first"):
                 await delete_pipeline(client, "two")
             assert (await describe_pipeline(client, "two")).host == socket.gethostname()
             first.stop()
@@ -304,7 +304,7 @@ async def test_a_run_that_ends_by_itself_does_not_stand_by_without_end(client, m
     async with client.stream_consumer("lasting-out", subscription="test", start=EARLIEST) as results:
         async with asyncio.timeout(PATIENCE_S):
             await results.receive()
-        with pytest.raises(OrderRefused, match="another instance is running"):
+        with pytest.raises(OperationRefused, match="another instance is running"):
             await finish(client, pipeline)
     first.stop()
     await running

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Callable
 import pytest
 
 from magnetar.broker.broker import Broker
-from magnetar.client import Client, InvalidArgument, OrderRefused, RebalanceOperation, connect
+from magnetar.client import Client, InvalidArgument, OperationRefused, RebalanceOperation, connect
 from magnetar.placement.balancing import moves_task
 from testing.broker_world import PATIENCE_S, TOPIC, Cluster, eventually
 
@@ -83,7 +83,7 @@ async def test_brokers_that_joined_get_their_part_and_a_rollback_returns_it(clus
     assert await cluster_of_three.numbers() == {"a": 4, "b": 4, "c": 4}
     assert (await rebalance.plan(goal="brokers")).moves == ()
     with pytest.raises(
-        OrderRefused, match=r"is out of date.*: shards \d+, \d+, \d+ and 1 more: its owner is [bc], not a"
+        OperationRefused, match=r"is out of date.*: shards \d+, \d+, \d+ and 1 more: its owner is [bc], not a"
     ):
         await rebalance.apply(plan)
     back = await rebalance.rollback("rebalance-1")
@@ -94,16 +94,16 @@ async def test_brokers_that_joined_get_their_part_and_a_rollback_returns_it(clus
 
 async def test_a_rebalancing_of_brokers_has_no_byte_limits(cluster_of_three: Rebalanced) -> None:
     rebalance = cluster_of_three.rebalance
-    with pytest.raises(OrderRefused, match="copies no bytes: use --topic instead of --max-bytes"):
+    with pytest.raises(OperationRefused, match="copies no bytes: use --topic instead of --max-bytes"):
         await rebalance.plan(goal="brokers", max_bytes=1)
     plan = await rebalance.plan(goal="brokers")
-    with pytest.raises(OrderRefused, match="copies no bytes: omit the throttle"):
+    with pytest.raises(OperationRefused, match="copies no bytes: omit the throttle"):
         await rebalance.apply(plan, throttle=1)
     await rebalance.apply(plan)
-    with pytest.raises(OrderRefused, match="omit the throttle"):
+    with pytest.raises(OperationRefused, match="omit the throttle"):
         await rebalance.throttle("rebalance-1", 1)
     await cluster_of_three.until_ended("rebalance-1")
-    with pytest.raises(OrderRefused, match="omit the throttle"):
+    with pytest.raises(OperationRefused, match="omit the throttle"):
         await rebalance.rollback("rebalance-1", throttle=1)
     with pytest.raises(InvalidArgument, match="copied nothing"):
         await rebalance.verify("rebalance-1")
@@ -113,7 +113,7 @@ async def test_two_operations_do_not_move_one_shard(cluster_of_three: Rebalanced
     rebalance = cluster_of_three.rebalance
     plan = await rebalance.plan(goal="brokers")
     await rebalance.apply(plan)
-    with pytest.raises(OrderRefused, match=r"rebalance-1 moves it|its owner is"):
+    with pytest.raises(OperationRefused, match=r"rebalance-1 moves it|its owner is"):
         await rebalance.apply(plan)
     assert "another rebalance is moving them" in " ".join((await rebalance.plan(goal="brokers")).notes)
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from magnetar.client import OrderRefused
+from magnetar.client import OperationRefused
 from testing.geo_admin import add_peers, enable, paired, refused, topic_when
 from testing.geo_world import NAMESPACE, TOPIC, two_regions
 from testing.pulsar import Refused
@@ -31,7 +31,7 @@ async def test_a_replicated_topic_refuses_clients_until_it_is_left_out(regions, 
     await admin.topics.policy(TOPIC, geo="off")
     await topic_when(regions.east, lambda record: not record.geo.is_linked)
     await raw.producer(TOPIC)
-    with pytest.raises(OrderRefused, match="Pulsar's clients"):
+    with pytest.raises(OperationRefused, match="Pulsar's clients"):
         await admin.topics.policy(TOPIC, geo="on")
 
 

@@ -8,7 +8,7 @@ import pulsar
 import pytest
 from pulsar_listener.consumers.test_official_consumers import Type, numbers, publish, subscribe, take
 
-from magnetar.client import OrderRefused
+from magnetar.client import OperationRefused
 
 
 async def is_silent(consumer):
@@ -69,5 +69,5 @@ async def test_a_delayed_message_waits_for_the_end_of_the_pause_and_holds_no_pla
 
 async def test_a_failover_subscription_has_no_concurrency(pulsar_client, native):
     await asyncio.to_thread(subscribe, pulsar_client, Type.Failover)
-    with pytest.raises(OrderRefused, match="only a queue"):
+    with pytest.raises(OperationRefused, match="only a queue"):
         await native.admin.subscriptions.limit("t", "s", concurrency=1)

@@ -9,7 +9,7 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 from magnetar.broker.stats import rate_shares
-from magnetar.client import EARLIEST, LATEST, Batching, InvalidArgument, OrderRefused, connect
+from magnetar.client import EARLIEST, LATEST, Batching, InvalidArgument, OperationRefused, connect
 from magnetar.metadata.model.limits import Scope
 from magnetar.node.scrapes import Scrapes
 from magnetar.shard.limits import held_responses, pacer, rates
@@ -303,7 +303,7 @@ async def test_a_connection_counts_once_and_one_too_many_is_rejected(broker, cli
             async with AsyncExitStack() as stack:
                 uses = publish(second), read(second), stack.enter_async_context(consumer_of(second, "queue"))
                 for error in await asyncio.gather(*uses, return_exceptions=True):
-                    assert isinstance(error, OrderRefused)
+                    assert isinstance(error, OperationRefused)
                     assert f"the {scope} has reached its connection limit" in str(error)
             assert await second.admin.subscriptions.list("orders") == []
         assert await read(second) == [b"x"]
@@ -357,12 +357,12 @@ async def test_concurrent_brokers_create_exactly_as_many_topics_as_allowed(clust
     async with connect((await cluster.start_broker("broker1")).address) as second:
         creations = [(client, second)[n % 2].admin.topics.create(f"t{n}") for n in range(12)]
         results = await asyncio.gather(*creations, return_exceptions=True)
-    assert [type(result) for result in results if isinstance(result, Exception)] == [OrderRefused] * 7
+    assert [type(result) for result in results if isinstance(result, Exception)] == [OperationRefused] * 7
     topics = await client.admin.topics.list()
     assert len(topics) == 5
-    with pytest.raises(OrderRefused, match=f"{scope}=`{name}` topics=`5` limit=`5`"):
+    with pytest.raises(OperationRefused, match=f"{scope}=`{name}` topics=`5` limit=`5`"):
         await publish(client, "by-use")
-    with pytest.raises(OrderRefused, match="topic limit"):
+    with pytest.raises(OperationRefused, match="topic limit"):
         await client.admin.topics.create("planned", dry_run=True)
     await publish(client, topics[0])
     await client.admin.topics.delete(topics[0])

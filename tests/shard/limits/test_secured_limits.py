@@ -4,7 +4,7 @@ from datetime import timedelta
 
 import pytest
 
-from magnetar.client import EARLIEST, NotAuthorized, OrderRefused, connect
+from magnetar.client import EARLIEST, NotAuthorized, OperationRefused, connect
 from testing.secured_kafka import broker, ca
 
 __all__ = ["broker", "ca"]
@@ -32,7 +32,7 @@ async def test_only_an_operator_changes_limits_and_they_bind_one_principal_every
         with pytest.raises(NotAuthorized):
             await limited.admin.limits.namespace("a/b", topics=0)
         await limited.admin.topics.create("a/b/first", shards=64)
-        with pytest.raises(OrderRefused, match="token:limited"):
+        with pytest.raises(OperationRefused, match="token:limited"):
             await limited.admin.topics.create("c/d/second")
         await free.admin.topics.create("c/d/second")
 

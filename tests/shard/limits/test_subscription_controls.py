@@ -9,7 +9,7 @@ from time import monotonic
 import pytest
 
 from magnetar.broker.stats.subscription_rates import SubscriptionRates
-from magnetar.client import EARLIEST, DeadLetter, OrderRefused, connect, sync
+from magnetar.client import EARLIEST, DeadLetter, OperationRefused, connect, sync
 from magnetar.client._transport import connection
 from magnetar.client.consumer import core_of
 from magnetar.node.rpc import unavailable
@@ -391,7 +391,7 @@ async def test_a_sealed_shard_has_places_until_its_backlog_is_consumed(client):
     await client.admin.topics.split("jobs")
     await publish(client, range(6, 60), keys=60)
     assert list((await client.admin.subscriptions.limit(*JOBS)).places.values()) == [2, 2, 2]
-    with pytest.raises(OrderRefused, match="divided among 3 shards"):
+    with pytest.raises(OperationRefused, match="divided among 3 shards"):
         await client.admin.subscriptions.limit(*JOBS, concurrency=2)
     async with client.queue_consumer("jobs", subscription="workers") as queue:
         held = [await queue.receive() for _ in range(6)]

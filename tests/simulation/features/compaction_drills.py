@@ -25,7 +25,7 @@ from simulation.workload import KEPT, Actor
 
 from magnetar.broker import broker
 from magnetar.broker.compaction import key_drops
-from magnetar.client import EARLIEST, LATEST, Client, InvalidArgument, OrderRefused, TransactionAborted
+from magnetar.client import EARLIEST, LATEST, Client, InvalidArgument, OperationRefused, TransactionAborted
 from magnetar.client._fetcher.table_fetcher import TableFetcher
 from magnetar.kafka.partitions.conversion import ConvertedBatches
 from magnetar.kafka.partitions.reader import PartitionRead
@@ -176,7 +176,7 @@ class CompactionDrills(Feature):
         if not actor.take():
             return
         before = dict(self.confirmed)
-        with suppress(OrderRefused):  # A view that stalls for longer than the tombstone retention gives up.
+        with suppress(OperationRefused):  # A view that stalls for longer than the tombstone retention gives up.
             async with client.table(KEPT) as view:
                 for _ in range(actor.rng.randrange(1, 4)):
                     self._check_view(view.snapshot(), before)
@@ -249,7 +249,7 @@ class CompactionDrills(Feature):
     async def _compact(self, client: Client) -> None:
         try:
             await client.admin.topics.compact(KEPT, wait=True)
-        except OrderRefused as error:
+        except OperationRefused as error:
             if not self.world.clock_spread_s():  # Brokers compact nothing while they do not trust their clocks.
                 self.fail(f"liveness: {error}")
 

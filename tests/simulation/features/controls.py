@@ -22,7 +22,7 @@ from simulation.features.shared import TOPIC, TopicFeature
 from simulation.history import Outcome, Sent
 from simulation.workload import Actor
 
-from magnetar.client import EARLIEST, Client, Message, OrderRefused, Producer, SubscriptionPause
+from magnetar.client import EARLIEST, Client, Message, OperationRefused, Producer, SubscriptionPause
 
 CONTROLLED = "replicated-controlled"
 RATES = (8, 40, 1000)
@@ -62,7 +62,7 @@ class Controls(TopicFeature):
                 await subscriptions.limit(TOPIC, CONTROLLED, unset=[rng.choice(["rate", "concurrency"])])
             else:
                 concurrency = rng.choice([None, 2, 4, 20]) if self._kind == "queue" else None
-                with suppress(OrderRefused):  # The topic has more shards than that.
+                with suppress(OperationRefused):  # The topic has more shards than that.
                     await subscriptions.limit(TOPIC, CONTROLLED, rate=rng.choice(RATES), concurrency=concurrency)
                     self._counts["limits"] += 1
             await asyncio.sleep(2 * rng.random())

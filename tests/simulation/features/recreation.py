@@ -12,7 +12,7 @@ from simulation.history import Outcome
 
 from magnetar.client import (
     Client,
-    OrderRefused,
+    OperationRefused,
     TopicNotFound,
 )
 
@@ -41,6 +41,6 @@ class Recreation(TopicFeature):
         try:
             with suppress(TopicNotFound):
                 await client.admin.topics.delete(TOPIC)
-        except OrderRefused as error:  # A cluster learns a moment later that the topic is no longer replicated.
+        except OperationRefused as error:  # A cluster learns a moment later that the topic is no longer replicated.
             return str(error)
         return ""

@@ -16,7 +16,7 @@ from magnetar.client import (
     ClusterUnavailable,
     InvalidArgument,
     MessageId,
-    OrderRefused,
+    OperationRefused,
     Producer,
 )
 
@@ -35,7 +35,7 @@ async def reshard(topics: Sequence[str], mean_pause_s: float, actor: Actor, clie
     is_open = [one.shard for one in sorted(shards, key=lambda one: one.slots) if one.state == "OPEN"]
     if len(shards) >= SHARDS_MAX:
         return
-    with suppress(OrderRefused, ClusterUnavailable if actor.world.shape.has_peer else ()):
+    with suppress(OperationRefused, ClusterUnavailable if actor.world.shape.has_peer else ()):
         if len(is_open) > rng.choice([1, 2]):
             first = rng.randrange(len(is_open) - 1)
             await client.admin.topics.merge(topic, is_open[first : first + 2])
@@ -52,7 +52,7 @@ class Resharding(TopicFeature):
 
     async def exercise(self, site: Site, client: Client, producer: Producer) -> None:
         shards = sorted((await client.admin.topics.describe(TOPIC, open_only=True)).shards, key=lambda one: one.slots)
-        with suppress(OrderRefused):
+        with suppress(OperationRefused):
             if len(shards) > 1:
                 await client.admin.topics.merge(TOPIC, [one.shard for one in shards[:2]])
             else:

@@ -13,7 +13,7 @@ from simulation.workload import Actor
 
 from magnetar.client import (
     Client,
-    OrderRefused,
+    OperationRefused,
     Producer,
     SubscriptionNotFound,
     TopicNotFound,
@@ -74,7 +74,9 @@ class Schedules(TopicFeature):
             await self._schedule(site, producer, delay_s)
         await self._cancel(producer, *await self._schedule(site, producer, ahead_s))
         for sent, message_id in earlier:
-            with suppress(OrderRefused if sent.site != site.name and self.run.has("failover") else ()):  # It is unsent.
+            with suppress(
+                OperationRefused if sent.site != site.name and self.run.has("failover") else ()
+            ):  # It is unsent.
                 await self._cancel(producer, sent, message_id)
 
     async def obstacle(self) -> str:

@@ -26,7 +26,7 @@ from magnetar.client import (
     EARLIEST,
     LATEST,
     Client,
-    OrderRefused,
+    OperationRefused,
     Transaction,
     TransactionAborted,
     TransactionUnknown,
@@ -199,7 +199,7 @@ class TransactionDrills(Feature):
     async def _operate(self, actor: Actor, client: Client) -> None:
         if actor.take():
             await asyncio.sleep(actor.rng.expovariate(0.3))
-            with suppress(OrderRefused):
+            with suppress(OperationRefused):
                 for one in (await client.admin.transactions.list())[:1]:
                     await client.admin.transactions.abort(one.id, release=actor.rng.random() < 0.3)
 

@@ -15,7 +15,7 @@ from simulation.features.shared import TOPIC, TopicFeature
 from simulation.history import NUMBER
 from simulation.world import Shape
 
-from magnetar.client import LATEST, AlreadyExists, Client, ClusterUnavailable, OrderRefused, TopicNotFound
+from magnetar.client import LATEST, AlreadyExists, Client, ClusterUnavailable, OperationRefused, TopicNotFound
 
 COPY = f"{TOPIC}-copy"
 BOOKIES_DOWN, NEW_SHARDS = "because bookies are down", "its source has new shards"
@@ -57,12 +57,12 @@ class Undo(TopicFeature):
                 await client.admin.topics.restore(TOPIC, at, as_topic=name)
             except (AlreadyExists, ClusterUnavailable) as error:  # The response to a finished restore can get lost.
                 return "" if name in await client.admin.topics.list() else str(error)
-            except OrderRefused as error:
+            except OperationRefused as error:
                 # Only the copy meets faults of bookies and cuts of its source. A refusal that lasts fails the run.
                 if name != COPY or not any(cause in str(error) for cause in (BOOKIES_DOWN, NEW_SHARDS)):
                     raise
                 if NEW_SHARDS in str(error):
-                    with suppress(ClusterUnavailable, OrderRefused, TopicNotFound):
+                    with suppress(ClusterUnavailable, OperationRefused, TopicNotFound):
                         await client.admin.topics.cancel_restore(name)
                 return str(error)
             return ""

@@ -120,13 +120,13 @@ def of_topic(
 
 
 async def _check_empty(client: Client, topic: str, cleanup: str) -> None:
-    """Raises OrderRefused if the cleanup policy of a topic with messages would change."""
-    from magnetar.client import OrderRefused
+    """Raises OperationRefused if the cleanup policy of a topic with messages would change."""
+    from magnetar.client import OperationRefused
 
     if (await client.admin.topics.policy(topic)).cleanup != cleanup:
         shards = (await client.admin.topics.describe(topic)).shards
         if any(shard.end_offset > shard.start_offset for shard in shards):
-            raise OrderRefused(
+            raise OperationRefused(
                 "changing the cleanup policy can delete the topic's messages: confirm the change with --yes"
             )
 

@@ -278,7 +278,7 @@ def status(
 
     With --watch, exits with 1 if the operation was cancelled or skipped segments that still exist.
     """
-    from magnetar.client import OrderRefused
+    from magnetar.client import OperationRefused
 
     if every:
         if watch or operation is not None:
@@ -289,7 +289,7 @@ def status(
     async def body(client: Client) -> tuple[RebalanceOperation, AutoBalancing | None]:
         try:
             found = await client.admin.rebalance.status(operation)
-        except OrderRefused as refused:
+        except OperationRefused as refused:
             if operation is not None or (automatic := await _automatic(client)) is None:
                 raise
             raise CommandFailed(f"{refused}; automatic balancing is {shown.state_of(automatic)}") from None

@@ -14,7 +14,7 @@ from magnetar.client._core.names import checked_name, checked_namespace, full_to
 from magnetar.client._transport.admin_calls import AdminCalls
 from magnetar.client._transport.bootstrap import Brokers
 from magnetar.client._transport.rpc import ACCESS_SERVICE
-from magnetar.client.errors import InvalidArgument, OrderRefused
+from magnetar.client.errors import InvalidArgument, OperationRefused
 from magnetar.client.message import from_microseconds, to_microseconds
 from magnetar.v1 import access_pb2
 
@@ -231,7 +231,7 @@ class AccessTokens(AdminCalls):
         """Revokes a token. Within a second, all brokers reject the token and close the streams that use it.
 
         Raises:
-            OrderRefused: The cluster rejected the request.
+            OperationRefused: The cluster rejected the request.
         """
         request = access_pb2.RevokeTokenRequest(token_id=id, dry_run=dry_run)
         response = await self._call("RevokeToken", request, access_pb2.RevokeTokenResponse)
@@ -403,7 +403,7 @@ class AccessControl(AdminCalls):
                 If one of them allows the action, it is the principal of the returned grant or ACL.
 
         Raises:
-            OrderRefused: The broker is too old for this check.
+            OperationRefused: The broker is too old for this check.
         """
         if subscription and kafka_group:
             raise InvalidArgument("check either a subscription or a consumer group, not both")
@@ -417,7 +417,7 @@ class AccessControl(AdminCalls):
         )
         response = await self._ask("CheckAccess", request, access_pb2.CheckAccessResponse)
         if (request.is_kafka_group or request.member_of) and not response.knows_groups:
-            raise OrderRefused("the broker cannot check groups: upgrade it")
+            raise OperationRefused("the broker cannot check groups: upgrade it")
         return AccessDecision(
             response.allowed,
             _grant(response.grant) if response.HasField("grant") else None,
@@ -452,7 +452,7 @@ class AccessControl(AdminCalls):
             dry_run: If true, nothing is changed.
 
         Raises:
-            OrderRefused: The servers are not ready for the new mode.
+            OperationRefused: The servers are not ready for the new mode.
         """
         if mode is not None and mode not in _MODES:
             raise InvalidArgument(f"mode must be one of {', '.join(_MODES)} (mode=`{mode}`)")

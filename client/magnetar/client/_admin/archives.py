@@ -63,7 +63,7 @@ class ArchiveCalls(AdminCalls):
 
         Raises:
             TopicNotFound: The topic does not exist.
-            OrderRefused: The store cannot be used, or an object has to be replaced while tiering is paused.
+            OperationRefused: The store cannot be used, or an object has to be replaced while tiering is paused.
         """
         request = pb.VerifyArchiveRequest(topic=full_topic(topic), accept_loss=accept_loss, dry_run=dry_run)
         return await self._follow("VerifyArchive", request, pb.VerifyArchiveResponse, on_progress)
@@ -107,8 +107,8 @@ class ArchiveCalls(AdminCalls):
             InvalidArgument: An argument is invalid, or several topics match.
             AlreadyExists: The cluster has a topic with the new name.
             ArchiveDamaged: An object is missing or damaged.
-            OrderRefused: A store cannot be used, or this cluster uses one of the archive's schema ids for a different
-                schema.
+            OperationRefused: A store cannot be used, or this cluster uses one of the archive's schema ids for a
+                different schema.
         """
         request = pb.RestoreTopicRequest(
             topic=full_topic(topic if as_topic is None else as_topic),

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 from magnetar.client._core.names import full_topic
 from magnetar.client._transport.admin_calls import AdminCalls
-from magnetar.client.errors import OrderRefused
+from magnetar.client.errors import OperationRefused
 from magnetar.v1 import compaction_pb2 as pb
 
 POLL_FIRST_S = 0.05
@@ -53,14 +53,14 @@ class CompactionCalls(AdminCalls):
 
         Raises:
             TopicNotFound: The topic does not exist.
-            OrderRefused: The topic is not compacted, or a problem has prevented progress for 30 seconds.
+            OperationRefused: The topic is not compacted, or a problem has prevented progress for 30 seconds.
         """
         request = pb.CompactTopicRequest(topic=full_topic(topic), requested=requested, dry_run=dry_run, force=force)
         last = await self._call("CompactTopic", request, pb.CompactTopicResponse)
         pause_s, stalled_s = POLL_FIRST_S, 0.0
         while wait and not dry_run and last.end_offsets:
             if stalled_s >= STALLED_S:
-                raise OrderRefused(f"compaction is not finished: {last.problem} (topic=`{last.topic}`)")
+                raise OperationRefused(f"compaction is not finished: {last.problem} (topic=`{last.topic}`)")
             await asyncio.sleep(pause_s)
             request = pb.CompactTopicRequest(topic=last.topic, end_offsets=last.end_offsets, force=force)
             before, last = last, await self._call("CompactTopic", request, pb.CompactTopicResponse)

@@ -75,7 +75,7 @@ class ControlCalls(AdminCalls):
             The subscription's pause and limits, with a notice if a TTL or a quota will drop its backlog meanwhile.
 
         Raises:
-            OrderRefused: The name is that of a Kafka consumer group.
+            OperationRefused: The name is that of a Kafka consumer group.
             NotPrimary: The subscription is replicated, and this cluster is the standby.
         """
         request = pb.PauseSubscriptionRequest(
@@ -99,7 +99,7 @@ class ControlCalls(AdminCalls):
             Whether the subscription was paused.
 
         Raises:
-            OrderRefused: The name is that of a Kafka consumer group.
+            OperationRefused: The name is that of a Kafka consumer group.
             NotPrimary: The subscription is replicated, and this cluster is the standby.
         """
         request = pb.ResumeSubscriptionRequest(topic=full_topic(topic), subscription=subscription, dry_run=dry_run)
@@ -131,8 +131,8 @@ class ControlCalls(AdminCalls):
 
         Raises:
             InvalidArgument: The rate is below one message per minute, or the concurrency is below 1.
-            OrderRefused: The concurrency is for a stream or is lower than the number of shards, or the name is that of
-                a Kafka consumer group.
+            OperationRefused: The concurrency is for a stream or is lower than the number of shards, or the name is that
+                of a Kafka consumer group.
             NotPrimary: The subscription is replicated, and this cluster is the standby.
         """
         limits = {"rate": None if rate is None else message_rate_of(rate), "concurrency": _checked(concurrency)}

@@ -24,7 +24,7 @@ from magnetar.client._core.names import checked_name, checked_namespace, full_to
 from magnetar.client._core.text_forms import Duration, quantity_of, seconds_of
 from magnetar.client._transport.admin_calls import AdminCalls
 from magnetar.client._transport.contexts import PathLike
-from magnetar.client.errors import ClusterUnavailable, InvalidArgument, NotAuthorized, OrderRefused
+from magnetar.client.errors import ClusterUnavailable, InvalidArgument, NotAuthorized, OperationRefused
 from magnetar.runtime.sizes import parse_traffic
 from magnetar.v1 import geo_admin_pb2 as pb
 from magnetar.v1 import geo_pb2
@@ -69,7 +69,7 @@ class Geo(AdminCalls):
 
         Raises:
             InvalidArgument: The broker cannot read the context.
-            OrderRefused: The other cluster cannot be used as a peer. The message has the reason.
+            OperationRefused: The other cluster cannot be used as a peer. The message has the reason.
         """
         if not isinstance(context, str | os.PathLike):
             raise InvalidArgument(f"the context must be the path of a file (type=`{type(context).__name__}`)")
@@ -85,7 +85,7 @@ class Geo(AdminCalls):
         """Forgets a peer.
 
         Raises:
-            OrderRefused: A namespace is still replicated to the peer.
+            OperationRefused: A namespace is still replicated to the peer.
         """
         request = pb.RemovePeerRequest(name=checked_name("peer", name), dry_run=dry_run)
         await self._call("RemovePeer", request, pb.RemovePeerResponse)
@@ -111,7 +111,7 @@ class Geo(AdminCalls):
             merge: Accepts topics in which the peer already has messages. Each cluster then gets the other's messages.
 
         Raises:
-            OrderRefused: The namespace cannot be replicated. The message has the reason.
+            OperationRefused: The namespace cannot be replicated. The message has the reason.
         """
         if mode is not None and (not isinstance(mode, str) or mode not in MODES):
             raise InvalidArgument(f"mode must be one-way or active-active (mode=`{mode}`)")
@@ -129,7 +129,7 @@ class Geo(AdminCalls):
         """Stops replicating a namespace. Each cluster keeps its topics, and unsent messages are never sent.
 
         Raises:
-            OrderRefused: The namespace is not replicated.
+            OperationRefused: The namespace is not replicated.
         """
         request = pb.DisableGeoRequest(namespace=checked_namespace(namespace), dry_run=dry_run)
         found = await self._call("DisableGeo", request, pb.DisableGeoResponse)
@@ -142,7 +142,7 @@ class Geo(AdminCalls):
             count: The maximum number of topics that are listed for each direction, at most 1,000.
 
         Raises:
-            OrderRefused: The namespace is not replicated.
+            OperationRefused: The namespace is not replicated.
         """
         if not isinstance(count, int) or not 1 <= count <= TOPICS_MAX:
             raise InvalidArgument(f"count must be a whole number from 1 to {TOPICS_MAX} (count=`{count}`)")
@@ -159,7 +159,7 @@ class Geo(AdminCalls):
             on_progress: Called with each status. It must not block.
 
         Raises:
-            OrderRefused: The link is paused, or a topic is stopped, so waiting would not help.
+            OperationRefused: The link is paused, or a topic is stopped, so waiting would not help.
             TimeoutError: The timeout expired.
         """
         pause_s = POLL_FIRST_S
@@ -194,7 +194,7 @@ class Geo(AdminCalls):
             on_progress: Called after each step. It must not block.
 
         Raises:
-            OrderRefused: The namespace is not replicated, or the peer is unreachable.
+            OperationRefused: The namespace is not replicated, or the peer is unreachable.
         """
         # Some builds of Python lack sqlite3, which nothing else in the client needs.
         from magnetar.client._admin.geo_verify.namespace import compare_namespace
@@ -217,7 +217,7 @@ class Geo(AdminCalls):
             if not status.peer_problem:
                 break
         else:
-            raise OrderRefused(f"the copy at {status.peer} cannot be read: {status.peer_problem}")
+            raise OperationRefused(f"the copy at {status.peer} cannot be read: {status.peer_problem}")
         session = Session(call, namespace, status.peer, limit, wait_s, on_progress)
         return await compare_namespace(session, Listing(self._brokers, self._lifetime), topic)
 
@@ -262,7 +262,7 @@ class Geo(AdminCalls):
             on_progress: Called with each status while the standby catches up. It must not block.
 
         Raises:
-            OrderRefused: The switch cannot begin, or it was undone. This cluster is still the primary.
+            OperationRefused: The switch cannot begin, or it was undone. This cluster is still the primary.
             ClusterUnavailable: The outcome is unknown, because the switch continues in the cluster. See `status`.
         """
         timeout_s = _seconds(timeout, SWITCH_S_MAX)
@@ -278,7 +278,7 @@ class Geo(AdminCalls):
             return _change(begun.record, *begun.warnings)
         ended = await self._follow_switch(request.namespace, timeout_s + OVERDUE_S, on_progress)
         if ended.record.is_primary:
-            raise OrderRefused(
+            raise OperationRefused(
                 "the switch was undone, and this cluster is still the primary: see `magnetar geo status "
                 f"{request.namespace}` (cause=`{ended.record.switch_problem}`)"
             )
@@ -292,7 +292,7 @@ class Geo(AdminCalls):
         deadline = time() + COMPARE_S_MAX
         while (begun := await self._call("SwitchPrimary", request, pb.SwitchPrimaryResponse)).topics_to_compare:
             if time() > deadline:
-                raise OrderRefused(f"the keys of {begun.topics_to_compare[0]} are still being compared: try again")
+                raise OperationRefused(f"the keys of {begun.topics_to_compare[0]} are still being compared: try again")
             await asyncio.sleep(POLL_FIRST_S)
         return begun
 
@@ -325,7 +325,7 @@ class Geo(AdminCalls):
                 them.
 
         Raises:
-            OrderRefused: Subscriptions are unprotected or topics are stopped, and `accept_loss` is false.
+            OperationRefused: Subscriptions are unprotected or topics are stopped, and `accept_loss` is false.
         """
         request = pb.FailOverRequest(namespace=checked_namespace(namespace), accept_loss=accept_loss, dry_run=dry_run)
         found = await self._call("FailOver", request, pb.FailOverResponse)
@@ -341,7 +341,7 @@ class Geo(AdminCalls):
                 messages that the primary lacks.
 
         Raises:
-            OrderRefused: The standby's copy has messages or local subscriptions, and `accept_loss` is false. Or the
+            OperationRefused: The standby's copy has messages or local subscriptions, and `accept_loss` is false. Or the
                 primary has not confirmed the standby's cancellations of scheduled messages.
         """
         request = pb.ReseedTopicRequest(topic=full_topic(topic), accept_loss=accept_loss, dry_run=dry_run)
@@ -375,12 +375,12 @@ def _seconds(timeout: Duration, most_s: float) -> float:
 
 
 def _check_moving(found: GeoStatus) -> None:
-    """Raises OrderRefused if the link cannot catch up without an operator."""
+    """Raises OperationRefused if the link cannot catch up without an operator."""
     for where, direction in (("this cluster", found.outgoing), (found.peer, found.incoming)):
         if direction is None:
             continue
         if direction.paused and direction.backlog.messages:
-            raise OrderRefused(f"sending is paused at {where}: run `magnetar geo resume {found.namespace}` there")
+            raise OperationRefused(f"sending is paused at {where}: run `magnetar geo resume {found.namespace}` there")
         for topic in direction.topics:
             if topic.stopped:
-                raise OrderRefused(f"{where} has stopped sending {topic.topic}: {topic.problem}")
+                raise OperationRefused(f"{where} has stopped sending {topic.topic}: {topic.problem}")

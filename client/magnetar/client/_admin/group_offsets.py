@@ -63,7 +63,7 @@ class GroupOffsetCalls(AdminCalls):
 
         Raises:
             SubscriptionNotFound: The group has no offset in the topic.
-            OrderRefused: The group has members, or has committed since the plan was made.
+            OperationRefused: The group has members, or has committed since the plan was made.
             NotPrimary: The group is replicated, and this cluster is the standby.
         """
         if [to, shift, plan].count(None) != 2:

@@ -8,7 +8,7 @@ from typing import TypedDict, Unpack
 from magnetar.client._core.names import checked_namespace
 from magnetar.client._core.text_forms import quantity_of
 from magnetar.client._transport.admin_calls import AdminCalls
-from magnetar.client.errors import InvalidArgument, OrderRefused
+from magnetar.client.errors import InvalidArgument, OperationRefused
 from magnetar.runtime.sizes import parse_byte_limit, parse_message_limit, parse_size
 from magnetar.v1 import limits_pb2
 
@@ -123,7 +123,9 @@ class Limits(AdminCalls):
             setattr(request.limits, name, value)
         limits = (await self._call("ConfigureLimits", request, limits_pb2.ConfigureLimitsResponse)).limits
         if request.limits.HasField("max_message_bytes") and "max_message_bytes" not in limits.sources:
-            raise OrderRefused("the broker is too old for max_message_bytes, and set only the other limits: upgrade it")
+            raise OperationRefused(
+                "the broker is too old for max_message_bytes, and set only the other limits: upgrade it"
+            )
         return _description(limits)
 
 

@@ -12,7 +12,7 @@ from typing import Any, TypedDict
 from magnetar.client._admin.results import CopyShortfall, copy_shortfall
 from magnetar.client._core.text_forms import quantity_of, seconds_of
 from magnetar.client._transport.admin_calls import AdminCalls
-from magnetar.client.errors import InvalidArgument, OrderRefused
+from magnetar.client.errors import InvalidArgument, OperationRefused
 from magnetar.runtime.policies import NEVER, ON_OFF, PERIOD_MAX, PERIOD_WORDS, POLICIES, Kind, PolicySetting
 from magnetar.runtime.sizes import parse_size, parse_traffic
 from magnetar.v1 import admin_pb2, metadata_pb2
@@ -255,7 +255,7 @@ class PolicyCalls(AdminCalls):
 
         Raises:
             InvalidArgument: A setting's name or value is invalid.
-            OrderRefused: The broker rejected the change, or is too old to support a requested setting.
+            OperationRefused: The broker rejected the change, or is too old to support a requested setting.
         """
         names = [unset] if isinstance(unset, str) else unset
         request = admin_pb2.ConfigurePolicyRequest(topic=topic, namespace=namespace, unset=names, dry_run=dry_run)
@@ -277,7 +277,7 @@ class PolicyCalls(AdminCalls):
         if not response.keeping.HasField("idempotency_window_us"):
             response.keeping.idempotency_window_us = WINDOW_DEFAULT_US
         if unknown := [name for name, value in values.items() if value is not None and name not in response.sources]:
-            raise OrderRefused(f"the broker runs an older version, which has no setting {unknown[0]}: upgrade it")
+            raise OperationRefused(f"the broker runs an older version, which has no setting {unknown[0]}: upgrade it")
         return _description(response)
 
 

@@ -39,7 +39,7 @@ MARK_BYTES = 16
 class Rebalance(LedgerVerifier):
     """Moves closed segments between bookies, or shards between brokers, until they are evenly distributed.
 
-    The cluster runs operations independently of the client. Every method raises OrderRefused if the change is not
+    The cluster runs operations independently of the client. Every method raises OperationRefused if the change is not
     possible now.
     """
 
@@ -115,7 +115,7 @@ class Rebalance(LedgerVerifier):
             The new operation.
 
         Raises:
-            OrderRefused: The cluster has changed too much since the plan was created, or a bookie lacks disk space.
+            OperationRefused: The cluster has changed too much since the plan was created, or a bookie lacks disk space.
         """
         throttle = _throttle_of(plan) if throttle is None else throttle
         request = rebalance_pb2.ApplyRebalanceRequest(

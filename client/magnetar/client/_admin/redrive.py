@@ -33,7 +33,7 @@ from magnetar.client.errors import (
     ClusterUnavailable,
     InvalidArgument,
     MagnetarError,
-    OrderRefused,
+    OperationRefused,
     RetriableError,
     SubscriptionNotFound,
     TopicNotFound,
@@ -256,7 +256,7 @@ class Redriving:
                     f"--rebuild` (topic=`{self._topic}`)"
                 ) from None
             if described.paused is not None:
-                raise OrderRefused(
+                raise OperationRefused(
                     "the subscription that holds the dead letters is paused: end the pause with `magnetar "
                     f"subscriptions resume {self._topic} {REDRIVE}`"
                 )

@@ -76,8 +76,8 @@ class Tier(ArchiveCalls):
 
         Raises:
             InvalidArgument: The location is malformed or contains credentials.
-            OrderRefused: A broker cannot use the store, or the cluster already has another store. To replace a store,
-                pause tiering and copy the objects to the new location first.
+            OperationRefused: A broker cannot use the store, or the cluster already has another store. To replace a
+                store, pause tiering and copy the objects to the new location first.
         """
         try:
             location = pb.TierLocation(url=url, region=region, endpoint=endpoint, allow_http=allow_http)
@@ -96,7 +96,7 @@ class Tier(ArchiveCalls):
         """Stops uploads, evictions and deletions of objects. Archived messages stay readable.
 
         Raises:
-            OrderRefused: The cluster has no store.
+            OperationRefused: The cluster has no store.
         """
         return await self._configure(pb.ConfigureTierRequest(pause=True, dry_run=dry_run))
 
@@ -108,7 +108,7 @@ class Tier(ArchiveCalls):
                 `conflict` and `restored`.
 
         Raises:
-            OrderRefused: The store does not respond, or `take_over` is required.
+            OperationRefused: The store does not respond, or `take_over` is required.
         """
         request = pb.ConfigureTierRequest(take_over=True) if take_over else pb.ConfigureTierRequest(resume=True)
         request.dry_run = dry_run
@@ -126,7 +126,7 @@ class Tier(ArchiveCalls):
 
         Raises:
             TopicNotFound: The topic does not exist.
-            OrderRefused: The cluster has no store, tiering is paused, or this kind of topic is never offloaded.
+            OperationRefused: The cluster has no store, tiering is paused, or this kind of topic is never offloaded.
             ClusterUnavailable: Uploads have failed for the whole timeout.
         """
         timeout_s = STALLED_S if timeout is None else checked_timeout(timeout)

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from magnetar.client._core.names import full_topic
 from magnetar.client._transport.admin_calls import AdminCalls
 from magnetar.client._transport.rpc import TRANSACTION_SERVICE
-from magnetar.client.errors import InvalidArgument, OrderRefused
+from magnetar.client.errors import InvalidArgument, OperationRefused
 from magnetar.v1 import transactions_pb2 as pb
 
 _STATES = {
@@ -79,12 +79,14 @@ class Transactions(AdminCalls):
 
         Raises:
             NotAuthorized: The client lacks the permission `view`.
-            OrderRefused: The cluster does not know the id.
+            OperationRefused: The cluster does not know the id.
         """
         request = pb.ListTransactionsRequest(id=_checked_id(id))
         response = await self._ask("ListTransactions", request, pb.ListTransactionsResponse)
         if not response.transactions:
-            raise OrderRefused(f"there is no such transaction: see `magnetar transactions list` (transaction=`{id}`)")
+            raise OperationRefused(
+                f"there is no such transaction: see `magnetar transactions list` (transaction=`{id}`)"
+            )
         return _description(response.transactions[0])
 
     async def abort(self, id: str, *, release: bool = False) -> TransactionDescription:
@@ -100,7 +102,7 @@ class Transactions(AdminCalls):
 
         Raises:
             NotAuthorized: The client lacks the permission `operate`.
-            OrderRefused: The id has no open transaction.
+            OperationRefused: The id has no open transaction.
         """
         request = pb.AbortTransactionRequest(id=_checked_id(id), release=release)
         return _description((await self._call("AbortTransaction", request, pb.AbortTransactionResponse)).transaction)

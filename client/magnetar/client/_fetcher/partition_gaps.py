@@ -17,7 +17,7 @@ from bisect import bisect_right
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from magnetar.client.errors import OrderRefused
+from magnetar.client.errors import OperationRefused
 from magnetar.client.message import Message
 
 KEYS_MAX = 500_000
@@ -125,18 +125,18 @@ class PartitionGaps:
             self._has_too_many = True
 
     def check_all(self) -> None:
-        """Raises OrderRefused if any key is uncertain."""
+        """Raises OperationRefused if any key is uncertain."""
         if self._has_spread_key and (self._uncertain or self._has_too_many):
             # A blocking view is updated by another thread.
             raise self._refusal(next(iter(self._uncertain.copy()), None))
 
     def check(self, key: str | bytes) -> None:
-        """Raises OrderRefused if the key is uncertain."""
+        """Raises OperationRefused if the key is uncertain."""
         if self._has_spread_key and (key in self._uncertain or (self._has_too_many and key not in self._certain)):
             raise self._refusal(key)
 
-    def _refusal(self, key: str | bytes | None) -> OrderRefused:
-        return OrderRefused(
+    def _refusal(self, key: str | bytes | None) -> OperationRefused:
+        return OperationRefused(
             "retention may have deleted a key's last message, and kept an older value in another partition: publish or "
             "delete such keys again, or wait until the older values have expired "
             f"(topic=`{self._topic}` key=`{key!r}` keys=`{len(self._uncertain)}`)"

@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from magnetar.client._fetcher.partition_gaps import PartitionGaps
-from magnetar.client.errors import OrderRefused
+from magnetar.client.errors import OperationRefused
 from magnetar.client.message import Message
 from magnetar.wire.slots import slot_of
 
@@ -93,7 +93,7 @@ class RetentionGaps:
     def note(self, messages: Sequence[Message]) -> Sequence[Message]:
         """Notes the reader's next messages, and returns those that belong in the table.
 
-        Raises OrderRefused if too many keys are uncertain.
+        Raises OperationRefused if too many keys are uncertain.
         """
         for message in messages if self._slots else ():
             if (key := message.key) is None:
@@ -108,16 +108,16 @@ class RetentionGaps:
         return self.partitions.note(messages)
 
     def check_all(self) -> None:
-        """Raises OrderRefused if any key is uncertain."""
+        """Raises OperationRefused if any key is uncertain."""
         self.partitions.check_all()
         for key in self.uncertain.copy():  # A blocking view is updated by another thread.
             self.check(key)
 
     def check(self, key: str | bytes) -> None:
-        """Raises OrderRefused if the key is uncertain."""
+        """Raises OperationRefused if the key is uncertain."""
         self.partitions.check(key)
         if key in self.uncertain:
-            raise OrderRefused(
+            raise OperationRefused(
                 "retention may have deleted a key's last value, and kept an older one from before a split or merge: "
                 "publish or delete such keys again, or accept the stored values with `magnetar topics policy "
                 f"{self._topic} --cleanup compact` (key=`{key!r}` keys=`{len(self.uncertain)}`)"

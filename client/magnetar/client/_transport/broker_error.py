@@ -15,7 +15,7 @@ from magnetar.client.errors import (
     NotAuthenticated,
     NotAuthorized,
     NotPrimary,
-    OrderRefused,
+    OperationRefused,
     ProducerFenced,
     QuotaExceeded,
     RetriableError,
@@ -54,8 +54,8 @@ _PUBLIC: Mapping[int, type[MagnetarError]] = {
     common_pb2.ERROR_REASON_UNAUTHENTICATED: NotAuthenticated,
     common_pb2.ERROR_REASON_UNSUPPORTED_VERSION: MagnetarError,
     common_pb2.ERROR_REASON_OFFSET_TRIMMED: InvalidArgument,
-    common_pb2.ERROR_REASON_REFUSED: OrderRefused,
-    common_pb2.ERROR_REASON_IDEMPOTENCY_UNSUPPORTED: OrderRefused,
+    common_pb2.ERROR_REASON_REFUSED: OperationRefused,
+    common_pb2.ERROR_REASON_IDEMPOTENCY_UNSUPPORTED: OperationRefused,
     common_pb2.ERROR_REASON_SCHEMA_MISMATCH: SchemaMismatch,
     common_pb2.ERROR_REASON_ARCHIVE_DAMAGED: ArchiveDamaged,
     common_pb2.ERROR_REASON_TRANSACTION_ABORTED: TransactionAborted,
@@ -144,7 +144,7 @@ class BrokerError(Exception):
         if kind is not None:
             return kind(self.message)
         if self.reason == CONNECTION_LIMIT:
-            return OrderRefused(self.message)
+            return OperationRefused(self.message)
         if self.reason == QUOTA_EXCEEDED:
             return QuotaExceeded(self.message)
         if self.reason == UNAVAILABLE:

@@ -39,7 +39,7 @@ def run_pipeline(
 
     Raises:
         InvalidArgument: The pipeline does not fit its input or its stored state.
-        OrderRefused: Another instance of the pipeline keeps running.
+        OperationRefused: Another instance of the pipeline keeps running.
         MagnetarError: A step failed.
     """
     steps, report = [rebuild] if isinstance(rebuild, str) else rebuild, partial(print, file=sys.stderr)

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 
-from magnetar.client import AlreadyExists, Client, NotAuthorized, OrderRefused, TopicNotFound
+from magnetar.client import AlreadyExists, Client, NotAuthorized, OperationRefused, TopicNotFound
 from magnetar.client._tooling.admin import is_compacted
 from magnetar.pipelines._state.outbox import is_sink, last_number
 from magnetar.pipelines._state.store import PipelineState
@@ -30,7 +30,7 @@ async def create_targets(
                 f"{topic} was deleted, and gets only new results: to write the earlier ones again, run the pipeline "
                 f"with {options}"
             )
-        with suppress(AlreadyExists, NotAuthorized, OrderRefused):
+        with suppress(AlreadyExists, NotAuthorized, OperationRefused):
             await client.admin.topics.create(topic)
             await client.admin.topics.policy(topic, cleanup="compact")
         if not await compacted(client, [topic]):
@@ -53,7 +53,7 @@ async def compacted(client: Client, topics: Sequence[str]) -> set[str]:
     """Returns those of the topics that are known to be compacted."""
     found = set()
     for topic in topics:
-        with suppress(NotAuthorized, OrderRefused, TopicNotFound):
+        with suppress(NotAuthorized, OperationRefused, TopicNotFound):
             if await _is_compacted(client, topic):
                 found.add(topic)
     return found

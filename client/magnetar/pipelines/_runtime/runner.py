@@ -11,7 +11,7 @@ from contextlib import AsyncExitStack
 from magnetar.client import (
     Client,
     InvalidArgument,
-    OrderRefused,
+    OperationRefused,
     Position,
     ProducerFenced,
     RetriableError,
@@ -110,7 +110,7 @@ class PipelineRun:
         Raises:
             StepFailed: A step failed.
             InvalidArgument: The pipeline does not fit its input or its stored state.
-            OrderRefused: `wait` is False and another instance keeps running.
+            OperationRefused: `wait` is False and another instance keeps running.
             MagnetarError: Another error occurred for which retrying does not help.
         """
         if not await self.waiting.run(self._run(), lambda: self.options.stopping):
@@ -172,7 +172,7 @@ class PipelineRun:
         self.waiting.on_response()
 
     async def _is_free(self) -> bool:
-        """Waits until no other instance runs. Returns False if this run is stopped first. Raises OrderRefused."""
+        """Waits until no other instance runs. Returns False if this run is stopped first. Raises OperationRefused."""
         with self.waiting.on("the check for another running instance completes"):
             await create_state_topic(self.client, self.pipeline.name)
             if not await is_running(self.client, self.pipeline.name):
@@ -182,7 +182,7 @@ class PipelineRun:
         looks, began = 0, time.monotonic()
         while looks < STANDBY_CHECKS and not self.options.stopping:
             if not self.options.wait and not looks and time.monotonic() - began >= OTHER_ENDS_S:
-                raise OrderRefused(
+                raise OperationRefused(
                     "another instance is running and is already processing the stored rows: stop that instance first "
                     f"(pipeline=`{self.pipeline.name}`)"
                 )

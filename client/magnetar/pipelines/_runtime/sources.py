@@ -245,7 +245,7 @@ class PipelineSources:
         return any(one.topic == topic and one.has_partitions and len(one.open_shards) > 1 for one in consumers)
 
     async def check_last_values(self, topic: str, is_stopping: Callable[[], bool]) -> None:
-        """Raises OrderRefused if a new table would get a row that a deleted message may have replaced."""
+        """Raises OperationRefused if a new table would get a row that a deleted message may have replaced."""
         shards = self._shards[topic]
         has_ancestors = any(parent in shards for shard in shards.values() for parent in shard.parents)
         if not has_ancestors and not self.has_several_partitions(topic):

@@ -20,7 +20,7 @@ from magnetar.client import (
     Client,
     Message,
     MessageId,
-    OrderRefused,
+    OperationRefused,
     Producer,
     RetriableError,
     SubscriptionNotFound,
@@ -71,7 +71,7 @@ async def create_state_topic(client: Client, pipeline: str) -> None:
         return
     with suppress(AlreadyExists):
         await client.admin.topics.create(topic)
-    with suppress(OrderRefused):  # A cluster that does not support this policy never splits shards automatically.
+    with suppress(OperationRefused):  # A cluster that does not support this policy never splits shards automatically.
         await client.admin.topics.policy(topic, auto="off", ttl=0, quota_bytes=0, expire_subscriptions=0)
     with suppress(AlreadyExists):
         await client.admin.subscriptions.create(topic, RUN, type="stream", start=EARLIEST)

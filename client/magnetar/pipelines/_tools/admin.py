@@ -16,7 +16,7 @@ from magnetar.client import (
     Client,
     InvalidArgument,
     NotAuthorized,
-    OrderRefused,
+    OperationRefused,
     Position,
     Producer,
     SubscriptionNotFound,
@@ -167,7 +167,7 @@ async def reset_pipeline(
 
     Raises:
         InvalidArgument: The pipeline does not exist or has no state.
-        OrderRefused: The pipeline is running, or the reset would discard state that cannot be computed again.
+        OperationRefused: The pipeline is running, or the reset would discard state that cannot be computed again.
     """
     await check_stopped(client, name)
     if start == EARLIEST and not accept_loss:
@@ -193,7 +193,7 @@ async def reset_pipeline(
         try:  # The new subscriptions retain the rows only from now on.
             if start == EARLIEST and not accept_loss:
                 await check_input(client, name, newest.summary.state())
-        except OrderRefused:
+        except OperationRefused:
             await _delete_subscriptions(client, state, name, range(generation, generation + 1))
             raise
         await _store_reset(producer, newest, summary)
@@ -216,7 +216,7 @@ async def delete_pipeline(client: Client, name: str) -> None:
 
     Raises:
         InvalidArgument: The pipeline does not exist.
-        OrderRefused: The pipeline is running.
+        OperationRefused: The pipeline is running.
     """
     await check_stopped(client, name)
     state = (await _summary_of(client, name)).state()
@@ -228,13 +228,13 @@ async def delete_pipeline(client: Client, name: str) -> None:
 
 
 async def check_stopped(client: Client, name: str) -> None:
-    """Raises OrderRefused if the pipeline is running, and InvalidArgument if it does not exist."""
+    """Raises OperationRefused if the pipeline is running, and InvalidArgument if it does not exist."""
     await _summary_of(client, name)
     for _ in range(LOOKS):
         if not await is_running(client, name):
             return
         await asyncio.sleep(CHECK_S)
-    raise OrderRefused(f"the pipeline is running: stop it first (pipeline=`{name}`)")
+    raise OperationRefused(f"the pipeline is running: stop it first (pipeline=`{name}`)")
 
 
 async def _summary_of(client: Client, name: str) -> StateSummary:

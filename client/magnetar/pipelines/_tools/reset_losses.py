@@ -2,7 +2,7 @@
 
 import json
 
-from magnetar.client import Client, OrderRefused
+from magnetar.client import Client, OperationRefused
 from magnetar.pipelines._state.changelog import read_state
 from magnetar.pipelines._state.processed_rows import find_loss
 from magnetar.pipelines._state.step_records import step_records, stored_definitions
@@ -10,7 +10,7 @@ from magnetar.pipelines._state.store import FUNCTIONS, TARGETS, WINDOWS, Pipelin
 
 
 async def check_input(client: Client, name: str, summary: PipelineState) -> None:
-    """Raises OrderRefused if a step has state that reflects rows which their topic no longer has."""
+    """Raises OperationRefused if a step has state that reflects rows which their topic no longer has."""
     streams = [topic for topic in topics_in(summary) if topic not in topics_in(summary, "tables")]
     losses = {topic: loss for topic in streams if (loss := await find_loss(client, summary, topic))}
     if not losses:
@@ -19,7 +19,7 @@ async def check_input(client: Client, name: str, summary: PipelineState) -> None
     external = [topic for topic in streams if topic not in state.rows(TARGETS)]
     for step, topics in _streams_behind_state(state, external).items():
         for topic in (one for one in topics if one in losses):
-            raise OrderRefused(
+            raise OperationRefused(
                 f"rows that the pipeline has read from {topic} were {losses[topic].value}, so after a reset the "
                 f"results of {step} would lack them: keep the state, or discard it with --accept-loss "
                 f"(pipeline=`{name}`)"

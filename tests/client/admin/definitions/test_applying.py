@@ -7,7 +7,7 @@ from datetime import timedelta
 import pytest
 
 from magnetar.catalog.partitions import Partitions
-from magnetar.client import ClusterDefinitions, DeadLetter, InvalidArgument, OrderRefused, connect
+from magnetar.client import ClusterDefinitions, DeadLetter, InvalidArgument, OperationRefused, connect
 from magnetar.client._admin.definitions import calls
 from magnetar.client._admin.definitions.keys import POLICY_KEYS, values_of
 from testing.broker_world import Cluster
@@ -205,7 +205,7 @@ async def test_a_change_that_drops_messages_needs_confirmation_and_names_the_top
         "topics": {"a/b/moved": {"retention": "7d"}, "a/b/new": {"ttl": "1s"}},
     }
     before = await definitions.export()
-    with pytest.raises(OrderRefused, match="allow_drop=True"):
+    with pytest.raises(OperationRefused, match="allow_drop=True"):
         await definitions.apply(shorter)
     assert await definitions.export() == before
     plan = await definitions.apply(shorter, allow_drop=True)
@@ -221,11 +221,16 @@ async def test_a_change_that_drops_messages_needs_confirmation_and_names_the_top
     [
         ("new", {"min_shards": 9, "max_shards": 2}, InvalidArgument, 'new": the minimum number of shards'),
         ("new", {"expire_subscriptions": "1h"}, InvalidArgument, 'new": expire_subscriptions must be at least'),
-        ("new", {"replicas": "5/5/3"}, OrderRefused, 'new": this policy needs 5'),
+        ("new", {"replicas": "5/5/3"}, OperationRefused, 'new": this policy needs 5'),
         ("new", {"cleanup": "compact,delete"}, InvalidArgument, 'new".cleanup: compact,delete needs a limit'),
-        ("kafka", {"partitions": 1}, OrderRefused, 'kafka".partitions: the topic has 2 partitions'),
-        ("native", {"partitions": 2}, OrderRefused, 'native".partitions: the topic has no partitions'),
-        ("native", {"subscriptions": {"s": {"type": "stream"}}}, OrderRefused, "s.type: the subscription is a queue"),
+        ("kafka", {"partitions": 1}, OperationRefused, 'kafka".partitions: the topic has 2 partitions'),
+        ("native", {"partitions": 2}, OperationRefused, 'native".partitions: the topic has no partitions'),
+        (
+            "native",
+            {"subscriptions": {"s": {"type": "stream"}}},
+            OperationRefused,
+            "s.type: the subscription is a queue",
+        ),
     ],
 )
 async def test_nothing_is_changed_if_the_cluster_would_refuse_a_part(client, topic, keys, error, message):
@@ -276,7 +281,7 @@ async def test_a_filter_is_exported_and_replaced(client):
     await client.admin.definitions.apply(ClusterDefinitions.parse(text))
     [wider] = (await client.admin.definitions.apply(file({"type": ["shipped", "paid"]}))).changes
     assert (wider.action, wider.key, wider.after) == ("update", "where", {"type": ["paid", "shipped"]})
-    with pytest.raises(OrderRefused, match="the change of where can drop messages"):
+    with pytest.raises(OperationRefused, match="the change of where can drop messages"):
         await client.admin.definitions.apply(file({"type": "paid"}))
     for where, stored in (({"type": "paid"}, {"type": ("paid",)}), ({}, None)):
         await client.admin.definitions.apply(file(where), allow_drop=bool(where))
@@ -351,7 +356,7 @@ async def test_first_subscriptions_that_skip_messages_need_confirmation(client):
         await publish(client, topic)
     plan = await client.admin.definitions.plan({"topics": topics | {"a/b/empty": {"subscriptions": ["s"]}}})
     assert [topic for one in plan.changes for topic in one.drops_from] == ["a/b/filtered", "a/b/latest"]
-    with pytest.raises(OrderRefused, match="the first subscription can drop"):
+    with pytest.raises(OperationRefused, match="the first subscription can drop"):
         await client.admin.definitions.apply(plan)
 
 

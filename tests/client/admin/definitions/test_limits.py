@@ -2,7 +2,7 @@
 
 import pytest
 
-from magnetar.client import ClusterDefinitions, InvalidArgument, OrderRefused, connect
+from magnetar.client import ClusterDefinitions, InvalidArgument, OperationRefused, connect
 from testing.broker_fixtures import broker, cluster
 
 __all__ = ["broker", "cluster"]
@@ -55,13 +55,13 @@ async def test_an_export_has_the_limits_but_no_pause_and_applies_without_changes
 
 async def test_limits_that_the_cluster_would_refuse_fail_the_plan(client):
     definitions = client.admin.definitions
-    with pytest.raises(OrderRefused, match=r"mail\.concurrency: .*allow at least 3"):
+    with pytest.raises(OperationRefused, match=r"mail\.concurrency: .*allow at least 3"):
         await definitions.apply(file(shards=3, concurrency=2))
     with pytest.raises(InvalidArgument, match="at most 100000"):
         await definitions.apply(file(concurrency=100_001))
     assert await client.admin.topics.list() == []
     await definitions.apply(file(type="stream"))
-    with pytest.raises(OrderRefused, match=r"subscriptions\.mail: only a queue"):
+    with pytest.raises(OperationRefused, match=r"subscriptions\.mail: only a queue"):
         await definitions.plan(file(concurrency=2))
 
 

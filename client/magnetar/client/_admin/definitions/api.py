@@ -13,7 +13,7 @@ from magnetar.client._admin.definitions.steps import DefinitionPlan, Stage, Step
 from magnetar.client._core.lifetime import Lifetime
 from magnetar.client._transport.admin_calls import AdminCalls
 from magnetar.client._transport.bootstrap import Brokers
-from magnetar.client.errors import AlreadyExists, InvalidArgument, OrderRefused
+from magnetar.client.errors import AlreadyExists, InvalidArgument, OperationRefused
 from magnetar.v1 import admin_pb2
 
 
@@ -43,7 +43,7 @@ class Definitions(AdminCalls):
 
         Raises:
             InvalidArgument: The definitions are invalid. The message names the entry and the key.
-            OrderRefused: The cluster would refuse a change, such as fewer partitions.
+            OperationRefused: The cluster would refuse a change, such as fewer partitions.
         """
         prune_under = None if prune_grants is None else checked_prefix(prune_grants)
         if isinstance(definitions, str | os.PathLike):
@@ -74,7 +74,7 @@ class Definitions(AdminCalls):
 
         Raises:
             InvalidArgument: The definitions are invalid.
-            OrderRefused: The cluster refuses a change, or `allow_drop` is missing.
+            OperationRefused: The cluster refuses a change, or `allow_drop` is missing.
         """
         if not isinstance(definitions, DefinitionPlan):
             plan = await self.plan(definitions, prune_grants=prune_grants)
@@ -84,7 +84,7 @@ class Definitions(AdminCalls):
             plan = definitions
         if plan.drops_messages and not allow_drop:
             first = next(change for change in plan.changes if change.drops_from)
-            raise OrderRefused(
+            raise OperationRefused(
                 f"{cause_of_drop(first)} can drop messages, so nothing was changed: confirm it with allow_drop=True "
                 f"(topic=`{first.drops_from[0]}`)"
             )
@@ -104,7 +104,7 @@ class Definitions(AdminCalls):
                 await call(
                     self._admin, Step(step.stage, step.entry, "topics.add_partitions", step.arguments), total=total
                 )
-        except OrderRefused:
+        except OperationRefused:
             if step.method != "access.revoke":
                 raise
             target = GrantTarget(step.arguments[0], step.keywords["topics"], step.keywords["subscriptions"])

@@ -60,7 +60,7 @@ from magnetar.client.errors import (
     AlreadyExists,
     InvalidArgument,
     NotAuthorized,
-    OrderRefused,
+    OperationRefused,
     SubscriptionNotFound,
     TopicNotFound,
 )
@@ -249,7 +249,7 @@ class Planner:
             await call(self._admin, step, dry_run=True)
         shards = self._planned_shards.get(topic) or (open_shards(found) if found else 1)
         if step.keywords.get("concurrency", shards) < shards:
-            raise OrderRefused(
+            raise OperationRefused(
                 f"{place}.concurrency: each of the topic's {shards} shards needs one place: allow at least {shards}"
             )
         self._steps.append(step)
@@ -319,7 +319,7 @@ class Planner:
             existing = await self._admin.subscriptions.list(found.topic, open_only=True)
         for one in existing:
             if one.type in ("stream", "queue") and types.get(one.subscription, one.type) != one.type:
-                raise OrderRefused(
+                raise OperationRefused(
                     f"{entry}.subscriptions.{one.subscription}.type: the subscription is a {one.type}, and its type "
                     "cannot change: correct the file, or delete the subscription"
                 )

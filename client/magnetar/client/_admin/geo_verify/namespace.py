@@ -9,7 +9,7 @@ from magnetar.client._admin.geo_verify.digest_table import DigestTable
 from magnetar.client._admin.geo_verify.session import DIVERGENCE, LAG, NOTICE, PEER, SIDES, UNKNOWN, Session
 from magnetar.client._admin.geo_verify.topic import TopicComparison
 from magnetar.client._admin.geo_verify.unreplicated import Listing, unreplicated_subscriptions
-from magnetar.client.errors import ClientClosed, ClusterUnavailable, MagnetarError, OrderRefused
+from magnetar.client.errors import ClientClosed, ClusterUnavailable, MagnetarError, OperationRefused
 
 FAILURES_MAX = 3
 """The comparison ends after this many unavailable topics in a row, because each costs the client's whole timeout."""
@@ -22,7 +22,9 @@ async def compare_namespace(session: Session, listing: Listing, only: str | None
     contents = await listing.contents(session.namespace, only)
     topics = sorted({name for side in SIDES for name in await _topics(session, side)})
     if only is not None and only not in topics:
-        raise OrderRefused(f"the namespace has no such replicated topic: see `magnetar geo status` (topic=`{only}`)")
+        raise OperationRefused(
+            f"the namespace has no such replicated topic: see `magnetar geo status` (topic=`{only}`)"
+        )
     await _compare_definitions(session)
     await _compare_topics(session, topics if only is None else [only])
     found = sorted(session.differences, key=lambda one: SEVERITIES.index(one.severity))

@@ -23,7 +23,7 @@ from magnetar.client._admin.geo_verify.checks import Check, Copies
 from magnetar.client._admin.geo_verify.deletions import Deletions, holds
 from magnetar.client._admin.geo_verify.digest_table import AFTER, BEFORE, CONFIRMED, DigestTable, Match
 from magnetar.client._admin.geo_verify.session import LAG, SIDES, Session
-from magnetar.client.errors import OrderRefused
+from magnetar.client.errors import OperationRefused
 from magnetar.client.message_id import MessageId
 from magnetar.runtime.bounded import bounded_map
 from magnetar.v1 import geo_inspection_pb2 as pb
@@ -80,7 +80,7 @@ class TopicComparison:
         before, self._copies = self._copies, await self._describe()
         for old, new in zip(before, self._copies, strict=True):
             if (old.origin, old.term, old.compacts, old.deletes) != (new.origin, new.term, new.compacts, new.deletes):
-                raise OrderRefused("the topic was replaced, or its primary or cleanup policy changed")
+                raise OperationRefused("the topic was replaced, or its primary or cleanup policy changed")
 
     def _shards(self) -> dict[tuple[int, int], pb.ShardCopy]:
         return {(side, shard.shard_id): shard for side in SIDES for shard in self._copies[side].shards}
@@ -118,7 +118,7 @@ class TopicComparison:
             if _removals(shards) == _removals(self._shards()):
                 self._copies = copies
                 return
-        raise OrderRefused(TOO_BUSY)
+        raise OperationRefused(TOO_BUSY)
 
     async def _read_copy(self, side: int) -> None:
         deletions = self._deletions[side]
@@ -187,7 +187,7 @@ class TopicComparison:
             is_stored = match.other is None or await self._is_stored(1 - check.side, match.other)
             if is_stored and await self._is_stored(check.side, match.first):
                 return match
-        raise OrderRefused(TOO_BUSY)
+        raise OperationRefused(TOO_BUSY)
 
     async def _is_stored(self, side: int, id: MessageId) -> bool:
         assert id.offset is not None

@@ -145,7 +145,7 @@ class UndoCalls(AdminCalls):
             TopicNotFound: No topic had this name at that time.
             SubscriptionNotFound: The topic did not have the subscription at that time.
             AlreadyExists: A topic has the new name.
-            OrderRefused: The time is too long ago, data is lost, or the new name is in a replicated namespace.
+            OperationRefused: The time is too long ago, data is lost, or the new name is in a replicated namespace.
         """
         _check_restore(at, subscription, only)
         request = pb.RestoreTopicAtRequest(
@@ -192,7 +192,7 @@ class UndoCalls(AdminCalls):
 
         Raises:
             TopicNotFound: No topic has this name.
-            OrderRefused: The topic is not being restored, for example because its restore has finished.
+            OperationRefused: The topic is not being restored, for example because its restore has finished.
         """
         request = pb.CancelRestoreRequest(topic=full_topic(topic), dry_run=dry_run)
         await self._call("CancelRestore", request, pb.CancelRestoreResponse)
@@ -235,7 +235,7 @@ class UndoCalls(AdminCalls):
             The state of the erasure. Check `complete` and `copies`.
 
         Raises:
-            OrderRefused: The topic is replicated.
+            OperationRefused: The topic is replicated.
         """
         name = full_topic(topic)
         begun = await self._call("EraseTopic", pb.EraseTopicRequest(topic=name, dry_run=dry_run), pb.EraseTopicResponse)
@@ -249,7 +249,7 @@ class UndoCalls(AdminCalls):
         """Returns the state of a topic's erasure. The arguments are those of `erase`.
 
         Raises:
-            OrderRefused: No erasure of the topic was requested in the last week.
+            OperationRefused: No erasure of the topic was requested in the last week.
         """
         request = pb.DescribeErasureRequest(topic=full_topic(topic))
         while True:

@@ -4,7 +4,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import timedelta
 
-from magnetar.client import Client, NotAuthorized, OrderRefused, TopicNotFound
+from magnetar.client import Client, NotAuthorized, OperationRefused, TopicNotFound
 from magnetar.pipelines._model.steps import EachStep, SqlStep
 from magnetar.pipelines.pipeline import Pipeline
 
@@ -18,7 +18,7 @@ async def report_retention(
     """Reports the streams of these steps that will delete processed rows which the state or a keyed table reflects."""
     topics = dict.fromkeys(topic for step in steps for topic in _needed_streams(pipeline, step))
     for topic in (one for one in topics if one not in pipeline._own_topics):
-        with suppress(NotAuthorized, OrderRefused, TopicNotFound):
+        with suppress(NotAuthorized, OperationRefused, TopicNotFound):
             policy = await client.admin.topics.policy(topic)
             if policy.cleanup == "compact" or (policy.retention >= LONG_ENOUGH and not policy.retention_bytes):
                 continue

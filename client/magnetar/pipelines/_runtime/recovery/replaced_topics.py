@@ -21,7 +21,7 @@ from magnetar.client import (
     Client,
     InvalidArgument,
     NotAuthorized,
-    OrderRefused,
+    OperationRefused,
     ShardDescription,
     SubscriptionNotFound,
     TopicDescription,
@@ -105,7 +105,7 @@ class ReplacedTopics:
         return None
 
     async def _fate(self, topic: str) -> DescribeUndoResponse:
-        with suppress(InvalidArgument, OrderRefused, TopicNotFound):
+        with suppress(InvalidArgument, OperationRefused, TopicNotFound):
             return await describe_former_shards(self._client.admin.topics, topic, progress_in(self._state, topic))
         return DescribeUndoResponse()
 

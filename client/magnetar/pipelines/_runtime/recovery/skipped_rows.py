@@ -27,7 +27,7 @@ from magnetar.client import (
     InvalidArgument,
     Message,
     NotAuthorized,
-    OrderRefused,
+    OperationRefused,
     SubscriptionNotFound,
     TopicDescription,
     TopicNotFound,
@@ -225,7 +225,7 @@ class SkippedRows:
         """Finds the gaps that a restore has left by dividing the messages of one shard among several."""
         if topic in self._looked_up or topic in self._steps.compacted:
             return
-        with suppress(InvalidArgument, NotAuthorized, OrderRefused):
+        with suppress(InvalidArgument, NotAuthorized, OperationRefused):
             copied = (
                 await describe_former_shards(self._client.admin.topics, topic, await self._floors(topic))
             ).restored
@@ -319,7 +319,7 @@ class SkippedRows:
 
     async def _drop_rules(self, topic: str) -> tuple[bool, bool]:
         """Returns whether the topic has a TTL, and whether that or its quota drops messages."""
-        with suppress(NotAuthorized, OrderRefused):
+        with suppress(NotAuthorized, OperationRefused):
             policy = await self._client.admin.topics.policy(topic)
             return bool(policy.ttl), bool(policy.ttl or (policy.quota_bytes and policy.quota_action == "drop-oldest"))
         return False, False
