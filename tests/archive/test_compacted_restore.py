@@ -4,12 +4,11 @@ import pytest
 from archive.archived_cluster import ArchivedCluster, payloads
 
 from magnetar.client import OperationRefused
-from magnetar.metadata.cluster.backup_task import BackupError
 
 pytestmark = pytest.mark.slow
 
 
-async def test_a_backup_from_before_a_round_needs_confirmation_and_has_all_keys(cluster: ArchivedCluster) -> None:
+async def test_a_backup_from_before_a_round_gets_a_warning_and_has_all_keys(cluster: ArchivedCluster) -> None:
     await cluster.admin.topics.create("orders")
     await cluster.admin.topics.policy("orders", cleanup="compact")
     await cluster.publish(3)
@@ -19,9 +18,7 @@ async def test_a_backup_from_before_a_round_needs_confirmation_and_has_all_keys(
     await cluster.admin.topics.compact("orders", wait=True)
     await cluster.lose_metadata()
 
-    with pytest.raises(BackupError, match=r"--accept-loss.*public/default/orders"):
-        await cluster.restore_metadata()
-    await cluster.restore_metadata(accept_loss=True)
+    assert (await cluster.restore_metadata()).compacted == ("public/default/orders",)
     assert payloads(await cluster.rows()) == cluster.sent[-10:]
     await cluster.admin.topics.compact("orders", wait=True)
     assert payloads(await cluster.rows()) == cluster.sent[-5:]

@@ -63,10 +63,10 @@ async def test_a_cluster_with_internal_topics_is_restored_as_its_dry_run_says(ar
     next(archived.tier.glob("*/cluster.json")).unlink()
     files, backup = archived.files(), archived.folder / "backup"
 
-    rehearsed = await restore(archived.store, backup, now_us=archived.now_us(), accept_loss=True, dry_run=True)
+    rehearsed = await restore(archived.store, backup, now_us=archived.now_us(), dry_run=True)
     assert rehearsed.unknown_archives == ("public/default/newer",)
     assert not (await archived.store.range(archived.keyspace.root)).items
-    assert await archived.restore_metadata(accept_loss=True) == rehearsed
+    assert await archived.restore_metadata() == rehearsed
     assert archived.files() == files
 
     assert {topic: await archived.rows(topic) for topic in before} == before

@@ -72,7 +72,7 @@ def test_what_the_backup_knows_is_read_in_order_after_a_restore(
         assert cluster.processes[name].terminate() == 0
     cluster.data_dir(METADATA).rename(tmp_path / "lost")
     cluster.restart(METADATA)
-    command(cluster, "restore", str(tmp_path / "backup"))
+    command(cluster, "restore", str(tmp_path / "backup"), "--accept-loss")
     cluster.restart(*cluster.bookies)
     cluster.restart(*cluster.brokers)
 

@@ -1,16 +1,19 @@
-"""`magnetar cluster restore --from-bookies`, with real processes."""
+"""`magnetar cluster restore`, with real processes."""
 
 import json
+import re
 import shutil
 import subprocess
-from contextlib import contextmanager
+import time
+from contextlib import ExitStack, contextmanager
 
 import pytest
 
 from magnetar.cli.verbs import run_command_line
+from magnetar.client import MessageTooLarge
 from magnetar.client.sync import EARLIEST, LATEST, connect
 from testing.forked_server import ForkedServer
-from testing.role_processes import BOOKIES, COMMAND_S, Cluster
+from testing.role_processes import BOOKIES, COMMAND_S, Cluster, Role
 
 PIPES = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
 
@@ -70,6 +73,71 @@ def test_a_standalone_server_is_rebuilt_from_its_directory(tmp_path):
             assert read(json.loads(server.stdout.readline())["server"]) == [b"kept"]
         finally:
             server.kill()
+
+
+def until_logged(role, words):
+    deadline = time.monotonic() + COMMAND_S
+    while words not in role.errors.read_text():
+        assert time.monotonic() < deadline, role.errors.read_text()
+        time.sleep(0.05)
+
+
+def test_the_restore_of_a_file_keeps_later_messages_in_whatever_order_the_servers_start(tmp_path):
+    with Cluster(tmp_path, brokers=1) as cluster:
+        roles = cluster.roles
+        store = "--metadata", f"etcd://{roles['metadata'].line['address']}"
+        assert run("cluster", "backup", tmp_path / "file", *store)[0] == 0
+        with connect(cluster.servers) as client, client.producer("orders") as producer:
+            producer.send(b"later")
+        for role in roles.values():
+            role.kill()
+        shutil.rmtree(tmp_path / "metadata")
+        roles["metadata"].start()
+        roles["metadata"].wait_served()
+        code, _, err = run("cluster", "restore", tmp_path / "file", *store)
+        assert (code, "--from-bookies" in err, "--accept-loss" in err, "warning" in err) == (0, True, True, False), err
+        roles["broker0"].start()
+        until_logged(roles["broker0"], "start all bookies")
+        roles["bookie0"].start()
+        until_logged(roles["bookie0"], "bookie1, bookie2")
+        roles["bookie1"].start()
+        roles["bookie2"].start()
+        roles["broker0"].wait_served()
+        assert read(cluster.servers) == [b"later"]
+
+
+def test_servers_that_start_too_early_wait_for_the_standalone_server_and_take_over_its_settings(tmp_path):
+    data, settings = tmp_path / "data", ("--set=max_message_bytes=2048", "--set=cache_bytes=33554432")
+    command = ("standalone", "--data-dir", data, "--port", 0, "--http-port", 0, "--output", "json", *settings)
+    with ForkedServer(command, **PIPES) as server:
+        with connect(json.loads(server.stdout.readline())["server"]) as client, client.producer("orders") as producer:
+            producer.send(b"kept")
+        server.terminate()
+    with ExitStack() as stack:
+
+        def start(name, role, *settings):
+            arguments = [role, "--output=json", "--set=listen=127.0.0.1:0", *(f"--set={one}" for one in settings)]
+            started = Role(name, arguments, tmp_path / f"{name}.errors")
+            started.start()
+            stack.callback(started.kill)
+            return started
+
+        url = f"etcd://{start('metadata', 'metadata', f'data_dir={tmp_path}/metadata').wait_served()['address']}"
+        joining = f"metadata={url}", "cluster=standalone"
+        bookie = start("bookie1", "bookie", *joining, "id=bookie1", f"data_dir={tmp_path}/bookie1")
+        broker = start("broker1", "broker", *joining, "id=broker1", "ensemble_size=2", "write_quorum=2")
+        for role in (bookie, broker):
+            until_logged(role, "has not been moved to this store yet")
+        code, _, err = run("cluster", "restore", "--from-bookies", data, "--metadata", url)
+        assert code == 0, err
+        assert re.search("have their own: max_message_bytes=2048\n.*need: cache_bytes=33554432\n", err)
+        start("bookie0", "bookie", *joining, "id=bookie0", f"data_dir={data}/bookie0")
+        address = broker.wait_served()["address"]
+        assert read(address) == [b"kept"]
+        with connect(address) as client, client.producer("orders", compression="none") as producer:
+            producer.send(b"new")
+            with pytest.raises(MessageTooLarge):
+                producer.send(bytes(1 << 20))
 
 
 def test_a_standalone_server_moves_to_another_store_once_its_archives_have_moved(tmp_path):

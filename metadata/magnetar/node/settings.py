@@ -260,7 +260,9 @@ class Joining(Listening):
         default=30.0, ge=0, le=3600, description="How long to wait for the metadata store at startup."
     )
     new_cluster: bool = Field(
-        default=False, description="Whether to create this cluster in a metadata store that already holds another one."
+        default=False,
+        description="Whether to create this cluster in a metadata store that already holds another one, or although "
+        "its name is standalone. A server with that name otherwise waits for the metadata of a standalone server.",
     )
     lease_s: Lease = 5.0
 

@@ -28,7 +28,7 @@ from magnetar.repair.workers import RepairWorkers
 from magnetar.roles.connections import RackTraffic, bookie_directory
 from magnetar.roles.own_certificate import own_certificate
 from magnetar.roles.private_files import keep_private
-from magnetar.roles.process import Ready, RoleError, join, replacement_of, run_role, start_http
+from magnetar.roles.process import Ready, RoleError, join, replacement_of, run_role, start_http, wait_for_cluster
 from magnetar.roles.segment_lifetimes import segment_lifetimes
 from magnetar.roles.waiting_bookie import Waiting, wait_for_rebuild
 
@@ -148,6 +148,7 @@ async def _join(
     store, keyspace = await join(settings, parts, tls, may_create=not has_run)
     if has_run:
         await wait_for_rebuild(settings, store, keyspace, certificate, waiting)
+        await wait_for_cluster(settings, store, keyspace)
     if repair_bookie is not None and await store.get(keyspace.cookie(repair_bookie)) is None:
         raise RoleError(f"there is no bookie {repair_bookie} to repair: start it without --repair-bookie")
     return store, keyspace

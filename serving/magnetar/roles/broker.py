@@ -24,6 +24,7 @@ from magnetar.metadata.store import MetadataStore, MetadataUnavailable
 from magnetar.node.audit import AuditFileError
 from magnetar.node.lifecycle import RELEASE_MEMORY_S, Stack, release_free_memory
 from magnetar.node.settings import BrokerSettings
+from magnetar.node.settings_loading import SettingsError
 from magnetar.node.telemetry import new_registry
 from magnetar.roles.connections import RackTraffic, bookie_directory
 from magnetar.roles.identity_provider import identity_provider
@@ -32,6 +33,7 @@ from magnetar.roles.late_imports import LateScheduleTarget, open_peer_transport
 from magnetar.roles.own_certificate import own_certificate
 from magnetar.roles.private_files import keep_private
 from magnetar.roles.process import Ready, join, replacement_of, run_role, start_http, with_cluster_defaults
+from magnetar.roles.standalone_settings import with_standalone_settings
 from magnetar.runtime.supervisor import Supervisor
 
 if TYPE_CHECKING:
@@ -48,7 +50,7 @@ def run_broker(settings: BrokerSettings, on_ready: Callable[[Ready], None]) -> N
     async def start(parts: Stack) -> Ready:
         return await _start(settings, parts, restores)
 
-    run_role(settings, start, on_ready, (AuditFileError,), restores.until_restored)
+    run_role(settings, start, on_ready, (AuditFileError, SettingsError), restores.until_restored)
 
 
 def _start_probes(broker: Broker, bookies: Bookies) -> Supervisor:
@@ -88,7 +90,7 @@ async def _start(settings: BrokerSettings, parts: Stack, restores: RestoreWatch)
     store, keyspace = await join(settings, parts, tls)
     await _wait_for_dns(settings, store, keyspace)
     await restores.start(store, keyspace, replacement_of(store, settings, tls))
-    settings = await with_cluster_defaults(settings, store, keyspace)
+    settings = await with_cluster_defaults(await with_standalone_settings(settings, store, keyspace), store, keyspace)
     traffic = RackTraffic(settings.rack, registry)
     directory = await bookie_directory(
         settings.cluster, store, keyspace, parts, tls if settings.internal_listen else None, traffic

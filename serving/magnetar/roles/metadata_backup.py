@@ -65,7 +65,7 @@ def restore(
     generation: int = 0,
     user: EtcdUser | None = None,
 ) -> Backup:
-    """Restores a backup into an empty store.
+    """Restores a backup into an empty store. Without `accept_loss`, the bookies finish the restore when they start.
 
     `joined` lists the bookies that joined after the backup was taken. Raises BackupFailed.
     """
@@ -79,7 +79,7 @@ def restore(
             dry_run=dry_run,
             location=location,
             skip_archives=skip_archives,
-            accept_loss=accept_loss,
+            is_pending=not accept_loss,
             generation=generation,
         )
 

@@ -17,7 +17,9 @@ from magnetar.metadata.backends.etcd import EtcdMetadata
 from magnetar.metadata.backends.etcd_login import EtcdUser
 from magnetar.metadata.backends.sqlite import SqliteStore
 from magnetar.metadata.cluster.backup_task import BackupError
+from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.roles.metadata_backup import operator_tls, run_with_store, translating_errors
+from magnetar.roles.standalone_settings import read_settings
 from magnetar.rpc.channel import open_channel
 from magnetar.runtime.clock import wall_clock_us
 
@@ -58,16 +60,19 @@ def rebuild_standalone(data_dir: Path, options: Options, progress: Progress) -> 
 
 def move_standalone(
     data_dir: Path, url: str, tls_dir: str, user: EtcdUser | None, options: Options, progress: Progress
-) -> Rebuilt:
-    """Moves the metadata of a standalone server that is not running into the store at `url`. Raises BackupFailed."""
+) -> tuple[Rebuilt, dict[str, str]]:
+    """Moves the metadata of a standalone server that is not running into the store at `url`. Raises BackupFailed.
 
-    async def work(store: EtcdMetadata) -> Rebuilt:
+    Also returns the server's `--set` values, unless this is a dry run.
+    """
+
+    async def work(store: EtcdMetadata) -> tuple[Rebuilt, dict[str, str]]:
         async with _in_directory(data_dir) as sources:
             leaving = replace(options, leaves_standalone=True)
             rebuilt = await rebuilding.rebuild(store, sources, leaving, now_us=wall_clock_us(), progress=progress)
             if not options.dry_run:
                 _set_aside(data_dir)
-            return rebuilt
+            return rebuilt, await read_settings(store, Keyspace(rebuilt.backup.header.cluster))
 
     return run_with_store(url, tls_dir, user, work)
 

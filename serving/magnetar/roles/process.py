@@ -15,7 +15,7 @@ from magnetar.metadata.backends.etcd import EtcdMetadata
 from magnetar.metadata.backends.etcd_channel import NoMetadataStore
 from magnetar.metadata.backends.etcd_login import EtcdUser
 from magnetar.metadata.cluster.access_mode import read_mode
-from magnetar.metadata.cluster.instance import isolates_tenants_by_default, join_cluster
+from magnetar.metadata.cluster.instance import isolates_tenants_by_default, join_cluster, reason_to_wait
 from magnetar.metadata.cluster.restore_watch import RESTORING, OpenReplacement
 from magnetar.metadata.model.access_records import AccessMode
 from magnetar.metadata.model.codec import DamagedRecord
@@ -45,6 +45,7 @@ __all__ = ["SETTINGS", "Ready", "RoleError", "SettingsError", "exposed", "load",
 
 METADATA_WAIT_S_MIN = 1.0
 RESTORED_STOP_S = 2.0
+CLUSTER_POLL_S = 0.5
 NAME_ANOTHER = "set its address with --set metadata=etcd://HOST:PORT"
 
 SETTINGS: dict[str, type[Listening]] = {
@@ -236,6 +237,8 @@ async def join(
         raise RoleError(f"{error}; {NAME_ANOTHER}") from None
     parts.push("metadata", store.close)
     is_secure = bool(settings.internal_listen)
+    if may_create:
+        await wait_for_cluster(settings, store, keyspace)
     await join_cluster(store, keyspace, new_cluster=settings.new_cluster, is_secure=is_secure, may_create=may_create)
     if not is_secure and await read_mode(store, keyspace) is AccessMode.ENFORCE:
         raise RoleError(
@@ -243,6 +246,16 @@ async def join(
             f"and tls_dir (cluster=`{settings.cluster}`)"
         )
     return store, keyspace
+
+
+async def wait_for_cluster(settings: Joining, store: MetadataStore, keyspace: Keyspace) -> None:
+    """Waits while the cluster is being restored, or has yet to leave a standalone server. Raises MetadataError."""
+    logged = ""
+    while reason := await reason_to_wait(store, keyspace, new_cluster=settings.new_cluster):
+        if reason != logged:
+            log.warning(f"this server waits, because {reason}")
+        logged = reason
+        await asyncio.sleep(CLUSTER_POLL_S)
 
 
 async def _open_store(settings: Joining, open_s: float, tls: Callable[[], ChannelTls] | None) -> EtcdMetadata:

@@ -19,7 +19,7 @@ from magnetar.ledger.transport.bookie_directory import BookieDirectory
 from magnetar.ledger.transport.bookie_rpc import BookieRpc
 from magnetar.metadata.backends.sqlite import SqliteStore
 from magnetar.metadata.cluster.feature_level import raise_level
-from magnetar.metadata.cluster.instance import read_instance
+from magnetar.metadata.cluster.instance import STANDALONE_CLUSTER, read_instance
 from magnetar.metadata.model.codec import DamagedRecord
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.levels import NEWEST_LEVEL
@@ -44,6 +44,7 @@ from magnetar.roles.late_imports import LateScheduleTarget, open_peer_transport
 from magnetar.roles.own_certificate import own_certificate, trust_clients
 from magnetar.roles.private_files import keep_private
 from magnetar.roles.process import RoleError, unless_stopped, with_cluster_defaults
+from magnetar.roles.standalone_settings import store_settings
 from magnetar.rpc.address import split_address
 from magnetar.rpc.version import VERSION
 
@@ -52,7 +53,7 @@ if TYPE_CHECKING:
     from magnetar.roles.standalone_security import StandaloneSecurity
 from magnetar.runtime.supervisor import Supervisor
 
-CLUSTER = "standalone"
+CLUSTER = STANDALONE_CLUSTER
 SECURITY_FOLDER = "security"
 MOVED_FOLDER = "metadata-moved"
 """Has the former `metadata.sqlite` of a server that has grown into a cluster."""
@@ -239,6 +240,7 @@ async def _start(standalone: Standalone, store: SqliteStore, parts: lifecycle.St
 
     security = await _security(standalone, store, keyspace, registry, parts)
     settings = await with_cluster_defaults(_broker_settings(standalone, count, security), store, keyspace)
+    await store_settings(store, keyspace, assigned_values(BrokerSettings, standalone.settings))
     certificate = security.certificate if security else await own_certificate("broker", settings, registry, parts)
     if security is not None:
         trust_clients(security.certificate, settings)

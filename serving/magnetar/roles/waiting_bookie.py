@@ -1,7 +1,7 @@
 """Keeps a bookie up while its cluster's metadata is lost, so that a rebuild can read its copy.
 
 The bookie serves nothing else, and neither registers nor opens its entries. It starts normally once the store has its
-cluster again.
+cluster again. If the restore of a backup file is pending, the bookie helps to finish it.
 """
 
 import asyncio
@@ -10,18 +10,24 @@ from dataclasses import dataclass
 
 import structlog
 
+from magnetar.bookie.metadata_copy.pending_restore import PendingRestore
 from magnetar.bookie.metadata_copy.rebuilding import is_replaceable
 from magnetar.bookie.metadata_copy.rocksdb import RocksCopyStore
 from magnetar.bookie.metadata_copy.service import CopyService
 from magnetar.bookie.storage.directory import DirectoryInUse, DirectoryLock
-from magnetar.metadata.model.codec import encode_text
+from magnetar.ledger.transport.copy_rpc import CopyUnavailable
+from magnetar.metadata.cluster.backup import BackupUnusable
+from magnetar.metadata.cluster.backup_task import BackupError
+from magnetar.metadata.model.codec import DamagedRecord, encode_text
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.store import MetadataStore, MetadataUnavailable
+from magnetar.metadata.store import MetadataError, MetadataStore, MetadataUnavailable
 from magnetar.node.authorization import certificates_only
 from magnetar.node.server import InternalPort, PortCertificate, serve
 from magnetar.node.settings import BookieSettings
+from magnetar.runtime.clock import wall_clock_us
 
 POLL_S = 0.5
+FAILED_PAUSE_S = 5.0
 
 log = structlog.get_logger("magnetar.roles")
 
@@ -61,14 +67,25 @@ async def wait_for_rebuild(
             return
         is_enforced = await service.is_enforced()
         address = await _serve(settings, service, certificate, is_enforced, stack)
-        reason = (
+        rebuild = f"`magnetar cluster restore --from-bookies {address} --metadata {settings.metadata}`"
+        lost = (
             "the metadata store does not have this bookie's cluster: check the setting `metadata`, or if the store was "
-            f"lost, run `magnetar cluster restore --from-bookies {address} --metadata {settings.metadata}`"
+            f"lost, run {rebuild}"
         )
-        log.warning(reason, bookie=settings.id)
-        waiting.reason, waiting.is_enforced = reason, is_enforced
+        waiting.is_enforced = is_enforced
+        pending = PendingRestore(store, keyspace, service, status, wall_clock_us)
         while True:
-            await asyncio.sleep(POLL_S)
+            try:
+                reason, pause_s = await pending.advance() or lost, POLL_S
+            except MetadataUnavailable:
+                reason, pause_s = lost, POLL_S
+            except (BackupError, BackupUnusable, CopyUnavailable, DamagedRecord, MetadataError, OSError) as error:
+                reason = f"this bookie could not finish the restore: if no other one does, run {rebuild} ({error})"
+                pause_s = FAILED_PAUSE_S
+            if reason != waiting.reason:
+                log.warning(reason, bookie=settings.id)
+            waiting.reason = reason
+            await asyncio.sleep(pause_s)
             with suppress(MetadataUnavailable):
                 if await _has(store, keyspace, instance_id):
                     return

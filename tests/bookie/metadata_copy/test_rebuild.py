@@ -5,6 +5,7 @@ import time
 from contextlib import suppress
 
 import pytest
+from bookie.metadata_copy.copied_cluster import NAMES, SEGMENT_BYTES, CopiedCluster
 from prometheus_client import CollectorRegistry
 
 from magnetar.bookie.metadata_copy import rebuilding
@@ -13,9 +14,8 @@ from magnetar.bookie.metadata_copy.rebuilding import Options, Sources
 from magnetar.bookie.metadata_copy.rocksdb import RocksCopyStore
 from magnetar.bookie.metadata_copy.service import CopyService
 from magnetar.bookie.storage.cookies import BookieStartError
-from magnetar.client import EARLIEST, LATEST, connect
+from magnetar.client import EARLIEST, LATEST
 from magnetar.ledger import barrier
-from magnetar.ledger.barrier import BarrierStore
 from magnetar.metadata.cluster.backup_task import BackupError
 from magnetar.metadata.cluster.instance import join_cluster
 from magnetar.metadata.cluster.shards import ShardMetadata
@@ -30,61 +30,7 @@ from magnetar.roles.waiting_bookie import Waiting, wait_for_rebuild
 from magnetar.v1.bookie_pb2 import CopiedBookie, CopyHeader, CopyStatus
 from testing.broker_world import KEYSPACE, PATIENCE_S, TOPIC, Cluster, eventually
 from testing.certificate_files import write_certificate
-from testing.faulty_store import FaultyStore
-from testing.memory_copy_store import MemoryCopyStore
 from testing.memory_store import MemoryStore
-
-NAMES = ("bookie0", "bookie1", "bookie2")
-SEGMENT_BYTES = 64 << 10
-
-
-class CopiedCluster(Cluster):
-    """A cluster whose bookies keep copies, and whose broker waits for them."""
-
-    def __init__(self, folder):
-        super().__init__(folder)
-        self.copies = {name: MemoryCopyStore() for name in NAMES}
-
-    async def start(self, **settings):
-        for name in NAMES:
-            await self.start_bookie(name, copy=self.copies[name])
-        directory, plain = self.new_directory(), self.store
-        await directory.start()
-        self._directories.append(directory)
-        self.store = self.barrier = BarrierStore(plain, KEYSPACE, directory, 2)
-        await self.barrier.start()
-        self.broker = await self.start_broker(segment_bytes=SEGMENT_BYTES, **settings)
-        self.store = plain
-
-    def client(self):
-        return connect(self.broker.address, timeout=PATIENCE_S)
-
-    async def publish(self, *payloads):
-        async with self.client() as client, client.producer(TOPIC, compression="none") as producer:
-            for payload in payloads:
-                await producer.send(payload)
-
-    async def read(self):
-        async with self.client() as client, client.reader(TOPIC, start=EARLIEST, stop=LATEST) as reader:
-            return [message.payload async for message in reader]
-
-    async def hold_copies(self, *names, held=True):
-        """To a broker, a frozen copy looks like that of a bookie which is cut off from the store."""
-        for name in names:
-            await self.bookies[name].metadata_copy.freeze(held)
-
-    async def lose_store(self):
-        await self.kill(self.broker)
-        await self.stop()
-        self.brokers, self.bookies, self._directories = [], {}, []
-        self.store = FaultyStore(MemoryStore())
-
-    def sources(self, names=NAMES):
-        return Sources(names, lambda name: CopyService(name, self.copies[name]), lambda _: "")
-
-    async def rebuild(self, names=NAMES, **options):
-        options = Options(has_servers=False, **options)
-        return await rebuilding.rebuild(self.store, self.sources(names), options, now_us=self.now_us())
 
 
 @pytest.fixture
@@ -177,10 +123,13 @@ async def test_an_earlier_time_restores_deleted_records_but_no_revoked_grant(clu
         await client.admin.access.revoke("token:former")
     await cluster.lose_store()
     with pytest.raises(BackupError, match="history of the metadata begins"):
-        await cluster.rebuild(at_us=1)
+        await cluster.rebuild(at_us=1, accept_loss=True)
     assert await rebuilding.cancel(cluster.sources()) == {}
     assert not (await CopyService("bookie0", cluster.copies["bookie0"]).describe()).header.frozen
-    assert not (await cluster.rebuild(at_us=before_us)).is_exact
+    for dry_run in (True, False):
+        with pytest.raises(BackupError, match="leave out --at to keep all confirmed messages, or pass --accept-loss"):
+            await cluster.rebuild(at_us=before_us, dry_run=dry_run)
+    assert not (await cluster.rebuild(at_us=before_us, accept_loss=True)).is_exact
     await cluster.start()
     assert await cluster.read() == [b"one"]
     assert not (await cluster.store.range(KEYSPACE.grants_prefix())).items

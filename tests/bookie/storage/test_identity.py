@@ -84,7 +84,7 @@ async def test_a_directory_with_a_cookie_that_is_not_registered_is_refused(
 async def test_a_bookie_that_got_its_directory_after_the_backup_of_the_metadata_keeps_it(
     metadata: MetadataStore, keyspace: Keyspace, had_another: bool
 ) -> None:
-    """It denies nothing, because this could be a directory that it had before."""
+    """If the backup names another directory, the bookie denies nothing, because that one could be newer."""
     store, key = MemoryEntryStore(), keyspace.cookie("b0")
     joined = await establish(store, metadata)
     await set_ledger_counter(metadata, keyspace, 301)
@@ -92,7 +92,7 @@ async def test_a_bookie_that_got_its_directory_after_the_backup_of_the_metadata_
     await metadata.txn([], [before, Put(keyspace.restored(), b"")])
     store = store.crash()
     found = await establish(store, metadata)
-    assert (found.cookie, found.incomplete_below, found.gaps_known) == (joined.cookie, 301, False)
+    assert found == (Identity(joined.cookie, 301, gaps_known=False) if had_another else joined)
     await set_ledger_counter(metadata, keyspace, 401)
     assert await establish(store.crash(), metadata) == found
 
@@ -103,8 +103,17 @@ async def test_a_bookie_that_the_restore_names_may_come_last(metadata: MetadataS
     joined = await establish(store, metadata)
     await set_ledger_counter(metadata, keyspace, 301)
     await metadata.txn([], [Put(key, encode_cookie(replace(joined.cookie, directory_id=JOINED_LATER)))])
-    found = await establish(store.crash(), metadata)
-    assert (found.cookie, found.incomplete_below, found.gaps_known) == (joined.cookie, 301, False)
+    assert await establish(store.crash(), metadata) == joined
+
+
+async def test_a_later_bookie_that_has_replaced_its_disk_stays_incomplete(metadata, keyspace):
+    await establish(MemoryEntryStore(), metadata)
+    await set_ledger_counter(metadata, keyspace, 301)
+    await repair_identity(metadata, keyspace, "b0")
+    replaced = await establish(store := MemoryEntryStore(), metadata)
+    await metadata.txn([], [Delete(keyspace.cookie("b0")), Put(keyspace.restored(), b"")])
+    assert await establish(store.crash(), metadata) == replaced
+    assert replaced.incomplete_below == 301
 
 
 async def test_the_directory_of_another_bookie_is_refused(metadata: MetadataStore) -> None:
@@ -366,7 +375,7 @@ async def test_a_restore_below_the_numbers_of_an_earlier_one_is_refused(
         await set_ledger_counter(metadata, keyspace, first + ids_used)
         await check_metadata_age(store, metadata, keyspace)
 
-    with pytest.raises(BookieStartError, match="--generation 10`"):
+    with pytest.raises(BookieStartError, match="--generation 10 --accept-loss`"):
         await check(8)
     await check(9)  # The bookie restarts after the first restore.
     await check(10)

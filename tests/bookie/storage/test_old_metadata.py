@@ -15,7 +15,7 @@ from testing.broker_world import eventually
 from testing.faulty_store import FaultyStore, deliver, lose_reply
 from testing.memory_store import MemoryStore
 
-REFUSAL = "metadata is older.*`magnetar cluster restore`"
+REFUSAL = "metadata is older.*`magnetar cluster restore --accept-loss`"
 
 
 @pytest.fixture(autouse=True)

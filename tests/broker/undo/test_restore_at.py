@@ -367,7 +367,7 @@ async def test_a_time_before_an_exact_rebuild_is_restored(cluster):
 async def test_a_time_before_reused_offsets_is_refused_and_beyond_the_reach(cluster):
     at = await with_backlog(cluster)
     cluster.ahead_us = 3600 * 1_000_000
-    await cluster.rebuild(at_us=int(at.timestamp() * 1e6))
+    await cluster.rebuild(at_us=int(at.timestamp() * 1e6), accept_loss=True)
     with pytest.raises(OperationRefused, match="used twice"):
         await cluster.admin.topics.restore("t", at, as_topic="u")
     await eventually(lambda: all(one._registered.history_from_us for one in cluster.bookies.values()))

@@ -4,7 +4,6 @@ import asyncio
 import gzip
 import os
 from collections.abc import AsyncIterator
-from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
 
@@ -274,7 +273,7 @@ async def test_bad_files_are_refused_in_one_line(stores: list[EtcdMetadata], tmp
     assert not (await new.range("/")).items
 
 
-async def test_a_store_that_is_in_use_is_refused(stores: list[EtcdMetadata], tmp_path: Path) -> None:
+async def test_a_store_that_is_in_use_is_at_risk(stores: list[EtcdMetadata], tmp_path: Path) -> None:
     old, new = stores
     await fill(old)
     file = await copied(old, tmp_path / "backup")
@@ -375,7 +374,7 @@ async def test_a_restore_warns_if_access_control_is_not_enforced(stores, tmp_pat
         lambda url, tls_dir, user, work: asyncio.run_coroutine_threadsafe(work(new), loop).result(),
     )
     for dry_run in (True, False):
-        await asyncio.to_thread(restore_command, file, dry_run=dry_run)
+        await asyncio.to_thread(restore_command, file, dry_run=dry_run, accept_loss=True)
         notes = " ".join(capsys.readouterr().err.split())
         assert f"access mode `{mode}`" in notes if mode else "access mode" not in notes
 
@@ -392,18 +391,20 @@ async def test_a_restore_names_the_schedules_that_can_lose_waiting_messages(stor
         lambda url, tls_dir, user, work: asyncio.run_coroutine_threadsafe(work(new), loop).result(),
     )
     for dry_run in (True, False):
-        await asyncio.to_thread(restore_command, file, dry_run=dry_run)
+        await asyncio.to_thread(restore_command, file, dry_run=dry_run, accept_loss=True)
         notes = " ".join(capsys.readouterr().err.split())
         assert "can lose waiting messages" in notes
+        assert "their number is unknown; if the bookies still have them, --from-bookies" in notes
+        assert "a message can stay acknowledged although what its worker published is lost" in notes
         assert "(topics=`a/b/c.later` count=`1`)" in notes
 
 
 @pytest.mark.parametrize(
-    ("age_s", "free_bytes", "is_refused"),
+    ("age_s", "free_bytes", "is_at_risk"),
     [(1499, 50, False), (1500, 50, True), (1, 10, True)],
 )
-async def test_compacted_topics_are_restored_without_a_question_while_bookies_keep_their_ledgers(
-    stores, tmp_path, age_s, free_bytes, is_refused
+async def test_compacted_topics_are_restored_without_a_warning_while_bookies_keep_their_ledgers(
+    stores, tmp_path, age_s, free_bytes, is_at_risk
 ):
     old, new = stores
     await fill(old)
@@ -413,5 +414,4 @@ async def test_compacted_topics_are_restored_without_a_question_while_bookies_ke
     await old.txn([], [Put(KEYS.topic(topic.topic), encode_topic(topic))])
     await old.txn([], [Put(KEYS.bookie("k0"), encode_bookie(bookie), (await old.grant_lease(60)).lease_id)])
     file = await copied(old, tmp_path / "backup")
-    with pytest.raises(BackupError, match="--accept-loss") if is_refused else nullcontext():
-        await restore(new, file, now_us=5 + age_s * 1_000_000)
+    assert (await restore(new, file, now_us=5 + age_s * 1_000_000)).compacted == (topic.topic,) * is_at_risk

@@ -7,5 +7,5 @@ A cluster whose store is lost is rebuilt from the newest copy. These invariants 
 3. A copy follows one cluster and one restore id at a time, and keeps its contents if the store is lost or goes back.
 
 `versions.py` has the format, `store.py` and `rocksdb.py` store it, and `service.py` serves it. `rebuilding.py`
-rebuilds the store from it.
+rebuilds the store from it, and `pending_restore.py` does so if a restored backup file is older.
 """

@@ -26,6 +26,17 @@ def missing_bookies(chosen: CopyStatus, usable: Collection[str], problems: Mappi
     return {name: problems.get(name, "its address is unknown") for name in names}
 
 
+def awaited_bookies(backup: CopyStatus, copies: Mapping[str, CopyStatus]) -> list[str]:
+    """Returns the bookies that may have newer metadata than a backup file and the given copies.
+
+    A newer copy knows which of the file's bookies have left, except for those that the operator says joined later,
+    which have no watermark in the file.
+    """
+    chosen = newest([backup, *copies.values()])
+    members = [*chosen.bookies, *(one for one in backup.bookies if not one.watermark)]
+    return sorted({one.bookie_id for one in members}.difference(copies))
+
+
 def closest_to(copies: Collection[CopyStatus], at_us: int) -> CopyStatus | None:
     """Returns the copy that can be read as of the latest time up to `at_us`, or None if no history is that long."""
 

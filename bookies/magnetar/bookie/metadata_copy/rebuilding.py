@@ -116,6 +116,11 @@ async def rebuild(
     store: MetadataStore, sources: Sources, options: Options, *, now_us: int, progress: Progress = lambda *_: None
 ) -> Rebuilt:
     """Returns once the store has all records. Raises BackupError, BackupUnusable, MetadataError or OSError."""
+    if options.at_us and not options.accept_loss:
+        raise BackupError(
+            "a rebuild with --at discards the messages of the segments that were created after that time: leave out "
+            "--at to keep all confirmed messages, or pass --accept-loss"
+        )
     bookies = await _find(sources)
     header = bookies.newest().header
     keyspace = Keyspace(header.cluster)
@@ -141,7 +146,6 @@ async def rebuild(
                 file,
                 now_us=now_us,
                 skip_archives=options.skip_archives or is_exact,
-                accept_loss=options.accept_loss or is_exact,
                 generation=chosen.generation + 1,
                 is_exact=is_exact,
             )
@@ -227,7 +231,7 @@ async def _check_loss(bookies: _Bookies, options: Options) -> bool:
     """
     while missing := missing_bookies(chosen := bookies.newest(), bookies.copies, bookies.problems):
         try:
-            quorum = await _lowest_ack_quorum(bookies.calls[chosen.bookie_id], Keyspace(chosen.header.cluster))
+            quorum = await lowest_ack_quorum(bookies.calls[chosen.bookie_id], Keyspace(chosen.header.cluster))
         except CopyUnavailable as error:
             bookies.drop(chosen.bookie_id, str(error))
             continue
@@ -241,7 +245,7 @@ async def _check_loss(bookies: _Bookies, options: Options) -> bool:
     return True
 
 
-async def _lowest_ack_quorum(copy: CopyRpc, keyspace: Keyspace) -> int:
+async def lowest_ack_quorum(copy: CopyRpc, keyspace: Keyspace) -> int:
     """Returns the lowest ack quorum of any ledger, or 1 if there are no ledgers to tell."""
     quorums = set()
     for prefix in (keyspace.shards_prefix(), keyspace.ledgers_prefix()):

@@ -16,9 +16,9 @@ a recovery would drop those entries. A bookie therefore starts only if the two c
 
 Metadata that was restored from a backup is an exception. It lacks the cookies of bookies that joined after the backup,
 and it has outdated cookies for bookies whose disks were replaced since. The directories of these bookies may hold the
-only copies of messages, so the bookies are allowed to start, and their cookies are written again. No record shows
-whether such a directory is the bookie's most recent one. An older directory would lack entries, so these stores count
-as incomplete.
+only copies of messages, so the bookies are allowed to start, and their cookies are written again. A bookie that joined
+later is trusted like those that the backup lists, because a directory that has replaced a lost one records that itself.
+If the backup names another directory or a lost one, nothing shows which is newer, so the store counts as incomplete.
 
 The exception ends when the operator accepts the loss of the data that the restored metadata does not know about. From
 then on it applies only to the bookies that were named in the restore (JOINED_LATER), because topics are still waiting
@@ -68,7 +68,8 @@ LOST_METADATA = (
 OLD_METADATA = (
     "the metadata is older than this bookie's data, as after a return to a snapshot: empty the store and run `magnetar "
     "cluster restore --from-bookies`, or if the bookies have no copy of it, stop all brokers and bookies, run "
-    "`magnetar cluster backup`, and restore that file into an empty store with `magnetar cluster restore`"
+    "`magnetar cluster backup`, and restore that file into an empty store with `magnetar cluster restore "
+    "--accept-loss`"
 )
 
 log = structlog.get_logger("magnetar.bookie")
@@ -132,7 +133,8 @@ async def _establish(
     is_expected = registered is not None and registered.directory_id in (JOINED_LATER, REPAIRED)
     may_rejoin = is_outdated and not pending
     rejoins = may_rejoin and (is_expected or await metadata.get(keyspace.restored()) is not None)
-    if repaired or rejoins or entries.incomplete or (is_reverted and not pending):
+    had_another = rejoins and registered is not None and registered.directory_id != JOINED_LATER
+    if repaired or had_another or entries.incomplete or (is_reverted and not pending):
         floor = max(_stored_floor(entries), await _ledger_counter(metadata, keyspace))
         meta[_INCOMPLETE_BELOW] = encode_counter(floor)
         meta[GAPS_KNOWN_BELOW] = b""
@@ -238,7 +240,7 @@ def _check_generation(marks: Sequence[tuple[int, LedgerMark]], counter: int, *, 
         raise BookieStartError(
             "an earlier restore has used higher ids than the last one: stop all brokers and bookies, run `magnetar "
             "cluster backup`, and restore that file into an empty store with `magnetar cluster restore --generation "
-            f"{seen + 1}` (generation=`{own}`)"
+            f"{seen + 1} --accept-loss` (generation=`{own}`)"
         )
 
 

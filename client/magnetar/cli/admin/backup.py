@@ -1,6 +1,9 @@
 """`magnetar cluster backup` and `restore`, which connect directly to the metadata store to copy its contents."""
 
 import time
+from collections.abc import Sequence
+from dataclasses import replace
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, NamedTuple, TypedDict
 
@@ -31,7 +34,7 @@ UserOption = Annotated[str, typer.Option("--metadata-user", metavar="NAME", help
 PasswordFileOption = Annotated[
     Path | None, typer.Option("--metadata-password-file", metavar="FILE", help="File with that user's password.")
 ]
-SCHEDULES_SHOWN_MAX = 20
+TOPICS_SHOWN_MAX = 20
 KEEP_DELETED_S_MIN = 60
 """The command warns if the bookies' setting `keep_deleted_s` is below this value.
 
@@ -110,7 +113,7 @@ def restore(
     joined: Annotated[
         str,
         typer.Option(
-            "--joined", metavar="IDS", help="Bookies that joined after the backup. Topic recovery also waits for them."
+            "--joined", metavar="IDS", help="Bookies that joined after the backup. The cluster also waits for them."
         ),
     ] = "",
     tls_dir: TlsOption = "",
@@ -126,7 +129,11 @@ def restore(
         bool, typer.Option("--skip-archives", help="Restore without the object store, if it is permanently lost.")
     ] = False,
     accept_loss: Annotated[
-        bool, typer.Option("--accept-loss", help="Confirm that an old backup or missing bookies can lose data.")
+        bool,
+        typer.Option(
+            "--accept-loss",
+            help="Go back to the backup or to --at, or do without missing bookies. Later messages are lost.",
+        ),
     ] = False,
     generation: GenerationOption = 0,
     user: UserOption = "",
@@ -196,13 +203,20 @@ def _restore_file(
     _show(found, output)
     if not choices["dry_run"]:
         note(
-            "magnetar: start all bookies, including those that joined after the backup, and then the brokers: any "
-            "bookie may hold the last messages of a topic"
+            "magnetar: start all bookies, including those that joined after the backup, and the brokers: any bookie "
+            "may hold the last messages of a topic"
         )
         _warn_of_tiering(found)
-    _warn_of_archives(found)
-    _warn_of_access(found)
-    _warn_of_schedules(found)
+    if choices["accept_loss"]:
+        _warn_of_loss(found)
+        _warn_of_access(found)
+        return
+    note(
+        "magnetar: the servers wait until the bookies have compared the backup with their copies of the metadata, and "
+        "continue from the newest state, as after --from-bookies: to go back to the backup and lose later messages, "
+        "or if the bookies are lost, run this command again with --accept-loss before you start them"
+    )
+    _warn_of_archives(replace(found, unknown_archives=()))
 
 
 def _rebuild(bookies: str, bookies_tls_dir: str, store: _Store, choices: _Choices, at: str, output: Output) -> None:
@@ -216,7 +230,8 @@ def _rebuild(bookies: str, bookies_tls_dir: str, store: _Store, choices: _Choice
         if not isinstance(sources, Path):
             rebuilt = metadata_rebuild.rebuild(sources, bookies_tls_dir, *target, options, progress)
         elif store.is_named:
-            rebuilt = metadata_rebuild.move_standalone(sources, *target, options, progress)
+            rebuilt, settings = metadata_rebuild.move_standalone(sources, *target, options, progress)
+            rebuild.show_settings(settings)
             next_step = (
                 f"start a bookie on each bookie's directory in {sources}, and then the other servers, all with the "
                 f"setting cluster={rebuilt.backup.header.cluster}"
@@ -228,8 +243,7 @@ def _rebuild(bookies: str, bookies_tls_dir: str, store: _Store, choices: _Choice
         note(f"magnetar: {next_step}")
         _warn_of_tiering(rebuilt.backup)
     if not rebuilt.is_exact:
-        _warn_of_archives(rebuilt.backup)
-        _warn_of_schedules(rebuilt.backup)
+        _warn_of_loss(rebuilt.backup)
 
 
 def _cancel(bookies: str, tls_dir: str, *, dry_run: bool) -> None:
@@ -256,14 +270,36 @@ def _etcd_user(name: str, password_file: Path | None) -> EtcdUser | None:
     return None if password_file is None else EtcdUser(name, password_file)
 
 
+def _warn_of_loss(found: Backup) -> None:
+    copied_at = datetime.fromtimestamp(found.header.copied_us // 1_000_000, UTC).isoformat()
+    note(
+        f"magnetar: warning: the messages of segments that were created after {copied_at} are lost, and their number "
+        "is unknown; if the bookies still have them, --from-bookies without --at keeps them all"
+    )
+    note(
+        "magnetar: warning: a message can stay acknowledged although what its worker published is lost: to process "
+        f"such messages again, run `magnetar subscriptions seek` to a time before {copied_at}"
+    )
+    if found.compacted:
+        note(
+            "magnetar: warning: compacted topics can lose keys of any age, because the bookies may have deleted "
+            f"segments that the restored metadata lists ({_listed(found.compacted)})"
+        )
+    _warn_of_archives(found)
+    _warn_of_schedules(found)
+
+
+def _listed(topics: Sequence[str]) -> str:
+    return f"topics=`{', '.join(topics[:TOPICS_SHOWN_MAX])}` count=`{len(topics)}`"
+
+
 def _warn_of_schedules(found: Backup) -> None:
     if found.schedules:
-        shown = ", ".join(found.schedules[:SCHEDULES_SHOWN_MAX])
         note(
             "magnetar: warning: scheduled messages that became due after the backup can be lost, and "
             "a schedule that has exceeded 1 GiB can lose waiting messages of any age if the backup "
             "is older than the bookies' keep_deleted_s: check them with `magnetar subscriptions peek TOPIC schedule` "
-            f"(topics=`{shown}` count=`{len(found.schedules)}`)"
+            f"({_listed(found.schedules)})"
         )
 
 

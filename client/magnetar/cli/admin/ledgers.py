@@ -19,7 +19,7 @@ from magnetar.cli.framework.command import (
     run_with_client,
     show_list,
 )
-from magnetar.cli.framework.output import Size, emit_facts, emit_json, emit_table, note, plain
+from magnetar.cli.framework.output import Counted, Size, emit_facts, emit_json, emit_table, note, plain
 
 if TYPE_CHECKING:
     from magnetar.client import Client, LedgerDescription, LedgerLoss, LedgerVerification
@@ -136,13 +136,22 @@ def recover(
         [
             ("ledger", str(found.ledger)),
             ("state", found.state),
-            ("entries", found.entries),
-            ("lost entries", found.lost_entries),
-            ("lost messages", found.lost_messages),
+            *_losses(found),
             *((f"waits for {bookie}", reason) for bookie, reason in sorted(found.waits_for.items())),
         ]
     )
     note(_next_step(found, accepted))
+
+
+def _losses(found: LedgerLoss) -> list[tuple[str, object]]:
+    """Returns the counts, as lower bounds unless all bookies have responded and the ledger's end is known."""
+    is_counted = not found.waits_for
+    is_complete = is_counted and (found.end_known or not found.needed)
+    return [
+        ("entries", found.entries if is_counted or found.state == "CLOSED" else "unknown"),
+        ("lost entries", Counted(found.lost_entries, is_complete=is_complete)),
+        ("lost messages", Counted(found.lost_messages, is_complete=is_complete)),
+    ]
 
 
 def _next_step(found: LedgerLoss, accepted: bool) -> str:
@@ -158,7 +167,7 @@ def _next_step(found: LedgerLoss, accepted: bool) -> str:
         )
     if found.state == "CLOSED":
         return "with --accept-loss, readers and subscriptions skip the lost entries"
-    later = "" if found.end_known else "; an unknown number of messages that were published later are also lost"
+    later = "" if found.end_known else "; any messages that were published later are lost"
     return f"with --accept-loss, the ledger ends after these entries, and subscriptions continue there{later}"
 
 

@@ -87,6 +87,19 @@ def show(rebuilt: Rebuilt, output: Output, *, dry_run: bool) -> None:
         )
 
 
+def show_settings(values: dict[str, str]) -> None:
+    """Says which `--set` values of a standalone server the brokers of its cluster take over."""
+    from magnetar.roles.standalone_settings import carried_over
+
+    shared = carried_over(values)
+    for keys, words in (
+        (shared, "the brokers take over these settings, unless they have their own"),
+        (values.keys() - shared, "warning: the brokers do not take over these settings, so set those that they need"),
+    ):
+        if keys:
+            note(printable(f"magnetar: {words}: {', '.join(f'{key}={values[key]}' for key in sorted(keys))}"))
+
+
 def warn_of_missing(missing: dict[str, str]) -> None:
     for bookie, problem in missing.items():
         note(printable(f"magnetar: warning: bookie {bookie} is missing: {problem}"))

@@ -8,7 +8,8 @@ A restore has these steps:
 3. Store the records in groups. Each group's transaction checks that no other restore has started. A new restore id
    tells the bookies to accept the old watermarks in the records.
 4. If the cluster has an object store, update the shards from their archives (`backup_archives.py`) and pause tiering.
-5. Store the cluster's instance id last. Servers can now join.
+5. Store the cluster's instance id last. Servers can now join. A *pending* restore stores a description of the file
+   instead, and the bookies finish it once they know that nothing is lost (`bookie/metadata_copy/pending_restore.py`).
 
 A restore that was interrupted before step 5 can start over, because nothing has used its records. A dry run does
 steps 2 to 5 in a temporary store, so it finds the same errors and warnings as a real restore.
@@ -84,10 +85,12 @@ from magnetar.tier.discovery import holds_cluster, topic_folders
 from magnetar.tier.location import InvalidLocation, open_store
 from magnetar.tier.names import cluster_name
 from magnetar.tier.store import StoreError, StoreUnavailable
+from magnetar.v1.bookie_pb2 import CopiedBookie, CopyHeader, CopyStatus
 from magnetar.v1.tier_pb2 import TIER_STATE_RESTORED, TierLocation, TierRecord
 
 GROUP_BYTES_MAX = TXN_BYTES_MAX // 2
-TOPICS_SHOWN_MAX = 20
+_FILE_AS_BOOKIE = "~file"
+"""Sorts after the ids of all bookies, so that the file is preferred to a copy of the same revision."""
 CLUSTERS_MAX = 100
 """The maximum number of clusters that `only_cluster` lists in one metadata store."""
 
@@ -118,6 +121,8 @@ class Backup:
         unknown_archives: The topics with archived shards that the backup does not know.
         unenforced_mode: The access mode, if the file was read and has access control that is set up but not enforced.
         schedules: The schedule topics, if the file was read. Any of them may have been rewritten since the backup.
+        compacted: The compacted topics, if a restored file may list ledgers that the bookies have deleted. Compaction
+            deletes ledgers with keys that were written long before the backup.
         survivor: The endpoint of the member that was read because etcd had no quorum, or "".
     """
 
@@ -130,6 +135,7 @@ class Backup:
     unknown_archives: tuple[str, ...] = ()
     unenforced_mode: AccessMode | None = None
     schedules: tuple[str, ...] = ()
+    compacted: tuple[str, ...] = ()
     survivor: str = ""
 
 
@@ -261,7 +267,7 @@ async def restore(
     dry_run: bool = False,
     location: TierLocation | None = None,
     skip_archives: bool = False,
-    accept_loss: bool = False,
+    is_pending: bool = False,
     generation: int = 0,
     is_exact: bool = False,
 ) -> Backup:
@@ -275,22 +281,21 @@ async def restore(
             empty directory.
         location: The cluster's object store, if it was set or moved after the backup.
         skip_archives: Whether to restore without reading the object store.
-        accept_loss: Whether to restore a backup that has compacted topics, although bookies may have deleted the
-            ledgers that it lists. Compaction deletes ledgers with keys that were written long before the backup.
+        is_pending: Whether the bookies finish the restore. Otherwise it loses the segments that the file lacks.
         generation: The lowest generation that the restored cluster may have (see `backup.py`).
         is_exact: Whether the file has every change that the cluster has relied on, as the bookies' newest copy does.
     """
     contents = _read(file, now_us)
     own_generation = contents.next_ledger // IDS_SKIPPED
     more_skips = generation - own_generation
-    _check_loss(contents.compacted, is_accepted=accept_loss or contents.backup.header.is_covered(now_us))
     interrupted = await _check_empty(store, Keyspace(contents.backup.header.cluster))
     tier = contents.tier if skip_archives else await _checked_tier(contents, location)
     if tier.store_id and not skip_archives:
         with _reading_archives():
             missing = await missing_skips(open_store(tier.location), tier.store_id, own_generation, contents.topics)
         more_skips = max(more_skips, missing)
-    contents = replace(_read(file, now_us, more_skips) if more_skips > 0 else contents, tier=tier, is_exact=is_exact)
+    contents = _read(file, now_us, more_skips) if more_skips > 0 else contents
+    contents = replace(contents, tier=tier, is_exact=is_exact, is_pending=is_pending)
     if not dry_run:
         return await _fill(store, file, contents, joined, now_us, interrupted, skip_archives=skip_archives)
     with TemporaryDirectory(prefix="magnetar-restore-") as folder:
@@ -315,7 +320,8 @@ async def _fill(
     later = sorted(set(joined).difference(contents.bookies))
     cookies = _cookies(keyspace, decode_text(contents.early[instance]), later)
     bookies = *contents.bookies, *later
-    result = replace(contents.backup, tier_url=tier.location.url)
+    compacted = () if header.is_covered(now_us) else tuple(sorted(contents.compacted))
+    result = replace(contents.backup, tier_url=tier.location.url, compacted=compacted)
     mark = encode_restored(Restored(header.copied_us, now_us, contents.next_ledger))
     begun = await store.txn(
         [unchanged(keyspace.restored(), interrupted), absent(keyspace.instance())], [Put(keyspace.restored(), mark)]
@@ -355,15 +361,36 @@ async def _fill(
         await filling.add(Put(keyspace.tier(), tier.SerializeToString()))
     for change in _as_exact(keyspace, contents, of_restores) if contents.is_exact else ():
         await filling.add(change)
-    await filling.add(Put(instance, contents.early[instance]))
+    await _finish(filling, store, _last_record(keyspace, contents, bookies))
+    return result
+
+
+def _last_record(keyspace: Keyspace, contents: _Contents, bookies: Iterable[str]) -> Put:
+    """Returns the record of step 5. A pending restore describes the file as a bookie describes its copy."""
+    instance = contents.early[keyspace.instance()]
+    if not contents.is_pending:
+        return Put(keyspace.instance(), instance)
+    described = CopyStatus(
+        bookie_id=_FILE_AS_BOOKIE,
+        header=CopyHeader(instance_id=decode_text(instance), revision=contents.backup.header.revision),
+        generation=contents.next_ledger // IDS_SKIPPED - contents.skips,
+        bookies=[
+            CopiedBookie(bookie_id=name, watermark=contents.watermarks.get(keyspace.watermark(name), 0))
+            for name in bookies
+        ],
+    )
+    return Put(keyspace.pending_backup(), described.SerializeToString())
+
+
+async def _finish(filling: _Filling, store: MetadataStore, last: Put) -> None:
+    await filling.add(last)
     try:
         await filling.flush()
     except MetadataUnavailable:
-        if await store.get(instance) is None:
-            # Fail only if the instance id was not stored. If it was, the restore is complete despite the error, and a
+        if await store.get(last.key) is None:
+            # Fail only if the record was not stored. If it was, the restore is complete despite the error, and a
             # second attempt would be rejected.
             raise
-    return result
 
 
 def _as_exact(keyspace: Keyspace, contents: _Contents, earlier: dict[str, bytes]) -> Iterator[Put | Delete]:
@@ -372,15 +399,6 @@ def _as_exact(keyspace: Keyspace, contents: _Contents, earlier: dict[str, bytes]
     yield Put(keyspace.exact_since(), earlier[keyspace.exact_since()] or encode_counter(first_of_generation))
     mark = earlier[keyspace.restored()]
     yield Put(keyspace.restored(), mark) if mark else Delete(keyspace.restored())
-
-
-def _check_loss(compacted: Collection[str], *, is_accepted: bool) -> None:
-    if compacted and not is_accepted:
-        shown = ", ".join(sorted(compacted)[:TOPICS_SHOWN_MAX])
-        raise BackupError(
-            "compacted topics can lose keys of any age if the backup is older than the bookies' keep_deleted_s: "
-            f"confirm the restore with --accept-loss (topics=`{shown}` count=`{len(compacted)}`)"
-        )
 
 
 async def _checked_tier(contents: _Contents, location: TierLocation | None) -> TierRecord:
@@ -506,6 +524,7 @@ class _Contents:
     Attributes:
         early: The counters, the feature level and the instance id, as a restore stores them.
         bookies: All bookies whose data directory is recorded in the backup.
+        watermarks: The bookies' watermarks, by their keys.
         tier: The record of the object store, which is empty if the backup has none.
         topics: The `restore_skips` of each restored topic, by its name and creation time.
         compacted: The names of the compacted topics.
@@ -515,11 +534,13 @@ class _Contents:
     backup: Backup
     early: dict[str, bytes]
     bookies: tuple[str, ...]
+    watermarks: dict[str, int]
     tier: TierRecord
     topics: dict[tuple[str, int], int]
     compacted: set[str]
     skips: int
     is_exact: bool = False
+    is_pending: bool = False
 
     @property
     def next_ledger(self) -> int:
@@ -533,6 +554,7 @@ def _read(file: Path, now_us: int = 0, more_skips: int = 0) -> _Contents:
         skipped = skips(header, now_us) + more_skips
         early, count = first_records(keyspace, skipped), 0
         bookies: list[str] = []
+        watermarks: dict[str, int] = {}
         schedules: list[str] = []
         stored_mode, has_rights = b"", False
         tier, topics, compacted = TierRecord(), dict[tuple[str, int], int](), set[str]()
@@ -550,6 +572,8 @@ def _read(file: Path, now_us: int = 0, more_skips: int = 0) -> _Contents:
                     compacted.add(topic.topic)
                 if topic.purpose is TopicPurpose.SCHEDULE and not topic.deleting:
                     schedules.append(topic.topic)
+            elif key.startswith(keyspace.watermarks_prefix()):
+                watermarks[key] = int(value) if value.isdigit() else 0
             elif key == keyspace.tier():
                 tier = parse_record(TierRecord, value)
             elif key == keyspace.access_mode():
@@ -560,7 +584,7 @@ def _read(file: Path, now_us: int = 0, more_skips: int = 0) -> _Contents:
         raise BackupUnusable("the backup lacks the id of its cluster: use another backup")
     mode = _unenforced(stored_mode, has_rights=has_rights)
     backup = Backup(header, count, _size_bytes(file), unenforced_mode=mode, schedules=tuple(schedules))
-    return _Contents(backup, early, tuple(bookies), tier, topics, compacted, skipped)
+    return _Contents(backup, early, tuple(bookies), watermarks, tier, topics, compacted, skipped)
 
 
 def _unenforced(stored_mode: bytes, *, has_rights: bool) -> AccessMode | None:

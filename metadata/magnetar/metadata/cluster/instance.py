@@ -15,9 +15,32 @@ from magnetar.metadata.model.levels import NEWEST_LEVEL
 from magnetar.metadata.model.undo import UndoSettings, encode_undo
 from magnetar.metadata.store import MetadataError, MetadataStore, Put, absent
 
+STANDALONE_CLUSTER = "standalone"
+"""The name of a standalone server's cluster, which it keeps when it grows."""
+UNFINISHED_RESTORE = (
+    "a restore of this cluster's metadata has not finished: start all bookies; if it was interrupted, run `magnetar "
+    "cluster restore` again, with --accept-loss if the bookies or their copies of the metadata are lost"
+)
+NOT_MOVED_YET = (
+    "the standalone server's metadata has not been moved to this store yet: stop that server and run `magnetar cluster "
+    "restore --from-bookies DATA_DIR --metadata URL`, or create an empty cluster with --set new_cluster=true"
+)
+
 
 class ForeignStore(MetadataError):
     """The store belongs to another cluster."""
+
+
+async def reason_to_wait(store: MetadataStore, keyspace: Keyspace, *, new_cluster: bool = False) -> str:
+    """Returns why the cluster is yet to arrive in the store, or "" if it is there or may be created.
+
+    Raises MetadataUnavailable.
+    """
+    if await store.get(keyspace.instance()) is not None:
+        return ""
+    if await store.get(keyspace.restored()) is not None:
+        return UNFINISHED_RESTORE
+    return NOT_MOVED_YET if keyspace.cluster == STANDALONE_CLUSTER and not new_cluster else ""
 
 
 async def join_cluster(
@@ -62,10 +85,7 @@ async def cluster_instance(store: MetadataStore, keyspace: Keyspace, *, is_secur
     found = await store.get(key)
     if found is None:
         if await store.get(keyspace.restored()) is not None:
-            raise MetadataError(
-                "a restore of this cluster's metadata was interrupted: run `magnetar cluster restore` again "
-                f"(cluster=`{keyspace.cluster}`)"
-            )
+            raise MetadataError(f"{UNFINISHED_RESTORE} (cluster=`{keyspace.cluster}`)")
         level = Put(keyspace.level(), encode_counter(NEWEST_LEVEL))
         mode = [Put(keyspace.access_mode(), encode_mode(AccessMode.ENFORCE))] if is_secure else []
         created = Put(key, encode_text(uuid.uuid4().hex))

@@ -15,6 +15,9 @@ instance                            instance id, text           first server of 
 restored                            Restored                    a restore, before all others        by an operator
 restore-id                          random text                 each restore                        never
 exact-since                         ledger id, decimal text     an exact rebuild                    by other restores
+pending/backup                      CopyStatus                  a restore that waits for bookies    when it finishes
+pending/copies/<bookie>             CopyStatus                  the bookie, during such a restore   when it finishes
+standalone-settings                 JSON object of texts        a standalone server, at its start   never
 level                               cluster's level, decimal    first server; any broker, CAS       never
 isolation                           empty; tenants are isolated first server of the cluster, CAS    never
 clock                               trusted time, decimal text  the broker of a single host         never
@@ -107,6 +110,9 @@ class KeyKind(Enum):
     RESTORED = ("restored",)
     RESTORE_ID = ("restore-id",)
     EXACT_SINCE = ("exact-since",)
+    PENDING_BACKUP = ("pending", "backup")
+    PENDING_COPY = ("pending", "copies", NAME)
+    STANDALONE_SETTINGS = ("standalone-settings",)
     LEVEL = ("level",)
     CLOCK = ("clock",)
     SIZES = ("sizes",)
@@ -304,6 +310,19 @@ class Keyspace:
         It exists only if the last restore was one.
         """
         return self._key(KeyKind.EXACT_SINCE)
+
+    def pending_backup(self) -> str:
+        """Returns the key that describes the file of a restore that waits for the bookies' copies of the metadata."""
+        return self._key(KeyKind.PENDING_BACKUP)
+
+    def pending_copy(self, bookie_id: str) -> str:
+        return self._key(KeyKind.PENDING_COPY, bookie_id)
+
+    def pending_prefix(self) -> str:
+        return self.pending_backup().removesuffix("backup")
+
+    def standalone_settings(self) -> str:
+        return self._key(KeyKind.STANDALONE_SETTINGS)
 
     def level(self) -> str:
         return self._key(KeyKind.LEVEL)
@@ -657,6 +676,9 @@ class Keyspace:
 
     def watermark(self, bookie_id: str) -> str:
         return self._key(KeyKind.WATERMARK, bookie_id)
+
+    def watermarks_prefix(self) -> str:
+        return self._prefix(KeyKind.WATERMARK)
 
     def cookie(self, bookie_id: str) -> str:
         return self._key(KeyKind.COOKIE, bookie_id)
