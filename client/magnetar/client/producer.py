@@ -180,7 +180,7 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):  # noqa: UP046
         self.topic = full_topic(topic)
         self.name = "" if name is None else checked_name("producer", name)
         self._lifetime, self._time_slice = lifetime, lifetime.time_slice
-        self._timeout_s = cluster.timeout_s
+        self._timeout_s, self._brokers = cluster.timeout_s, cluster.brokers
         self._is_exclusive = access == "exclusive"
         self._router = Router(
             cluster,
