@@ -6,7 +6,7 @@
 #
 # The containers restart after a reboot of the host, except for a bookie whose disk has failed.
 #
-# The cluster has no TLS or authentication, so only the brokers' ports are published, and only on 127.0.0.1.
+# The cluster has no TLS or authentication (MAGNETAR_INSECURE), so only the brokers' ports are published, and only on 127.0.0.1.
 #
 # | Client | On this host            | In another container  |
 # | Python | 127.0.0.1:7650          | broker0:7650          |
@@ -63,6 +63,7 @@ x-bookie: &bookie
 
 x-bookie-environment: &bookie-environment
   READYZ: http://127.0.0.1:7661/readyz
+  MAGNETAR_INSECURE: "true"
   MAGNETAR_BOOKIE__METADATA: &metadata etcd://etcd0:2379,etcd1:2379,etcd2:2379
   MAGNETAR_BOOKIE__LISTEN: 0.0.0.0:7660
   MAGNETAR_BOOKIE__DATA_DIR: /var/lib/magnetar
@@ -80,6 +81,7 @@ x-broker: &broker
     bookie2: {condition: service_healthy}
 
 x-broker-environment: &broker-environment
+  MAGNETAR_INSECURE: "true"
   MAGNETAR_BROKER__METADATA: *metadata
   MAGNETAR_BROKER__METADATA_QUOTA_BYTES: *quota
   MAGNETAR_BROKER__KAFKA_LISTEN: 0.0.0.0:9092

@@ -371,7 +371,9 @@ class Cluster:
             settings["pulsar_listen"] = self._pulsar[name]
         settings |= self._settings.get(role, {}) | self._settings.get(name, {})
         assignments = [part for key, value in settings.items() for part in ("--set", f"{key}={value}")]
-        return [*self._programs.get(role, [MAGNETAR]), role, *assignments, "--output", "json"]
+        # Unlike the option, the variable also suits a released version.
+        insecure = ["env", "MAGNETAR_INSECURE=true"] if self.network is not None and settings["listen"] else []
+        return [*insecure, *self._programs.get(role, [MAGNETAR]), role, *assignments, "--output", "json"]
 
     def _address(self, name: str, role: str) -> str:
         if name not in self._addresses:

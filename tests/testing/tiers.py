@@ -25,6 +25,7 @@ TIERS = ("unit", "integration", "system")
 
 FILES = {
     "system": (
+        "auth/test_every_port.py",
         "deploy/*",
         "compat/test_released_*",
         "console/test_in_a_browser.py",

@@ -70,6 +70,7 @@ from magnetar.metadata.store import MetadataError, MetadataStore
 from magnetar.node.authorization import Authorizer, certificates_only
 from magnetar.node.lifecycle import Stack
 from magnetar.node.memory_limit import memory_notices
+from magnetar.node.open_ports import port_risk
 from magnetar.node.registration import IdInUse, Registration
 from magnetar.node.server import InternalPort, PortCertificate, serve
 from magnetar.node.settings import BookieSettings
@@ -341,6 +342,7 @@ class Bookie:
             http_address=self._http_address,
             internal_address=self._internal_address,
             plain_metadata=self.settings.plain_metadata,
+            port_risk=port_risk(self.settings),
             notices=self._notices(),
             gaps_known=self.identity.gaps_known,
             keep_deleted_s=int(self.deleted.keep_deleted_s),

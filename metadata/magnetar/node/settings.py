@@ -189,6 +189,9 @@ class Listening(Settings):
     advertised_address: AdvertisedAddress = ""
     tls_dir: TlsDirectory = ""
     internal_listen: InternalAddress = ""
+    insecure: bool = Field(
+        default=False, description="Whether other hosts may use this server without TLS and a login."
+    )
     connections_per_host: int = Field(
         default=0,
         ge=0,

@@ -324,7 +324,7 @@ class WhoAmIRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class WhoAmIResponse(_message.Message):
-    __slots__ = ("principal", "mode", "grants", "expires_us", "kafka_acls", "group_acls", "groups")
+    __slots__ = ("principal", "mode", "grants", "expires_us", "kafka_acls", "group_acls", "groups", "feature_level")
     PRINCIPAL_FIELD_NUMBER: _ClassVar[int]
     MODE_FIELD_NUMBER: _ClassVar[int]
     GRANTS_FIELD_NUMBER: _ClassVar[int]
@@ -332,6 +332,7 @@ class WhoAmIResponse(_message.Message):
     KAFKA_ACLS_FIELD_NUMBER: _ClassVar[int]
     GROUP_ACLS_FIELD_NUMBER: _ClassVar[int]
     GROUPS_FIELD_NUMBER: _ClassVar[int]
+    FEATURE_LEVEL_FIELD_NUMBER: _ClassVar[int]
     principal: str
     mode: AccessMode
     grants: _containers.RepeatedCompositeFieldContainer[Grant]
@@ -339,4 +340,5 @@ class WhoAmIResponse(_message.Message):
     kafka_acls: _containers.RepeatedCompositeFieldContainer[KafkaAcl]
     group_acls: GroupAcls
     groups: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, principal: _Optional[str] = ..., mode: _Optional[_Union[AccessMode, str]] = ..., grants: _Optional[_Iterable[_Union[Grant, _Mapping]]] = ..., expires_us: _Optional[int] = ..., kafka_acls: _Optional[_Iterable[_Union[KafkaAcl, _Mapping]]] = ..., group_acls: _Optional[_Union[GroupAcls, str]] = ..., groups: _Optional[_Iterable[str]] = ...) -> None: ...
+    feature_level: int
+    def __init__(self, principal: _Optional[str] = ..., mode: _Optional[_Union[AccessMode, str]] = ..., grants: _Optional[_Iterable[_Union[Grant, _Mapping]]] = ..., expires_us: _Optional[int] = ..., kafka_acls: _Optional[_Iterable[_Union[KafkaAcl, _Mapping]]] = ..., group_acls: _Optional[_Union[GroupAcls, str]] = ..., groups: _Optional[_Iterable[str]] = ..., feature_level: _Optional[int] = ...) -> None: ...

@@ -124,6 +124,12 @@ class BookieState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     BOOKIE_STATE_WRITABLE: _ClassVar[BookieState]
     BOOKIE_STATE_READ_ONLY: _ClassVar[BookieState]
     BOOKIE_STATE_DRAINING: _ClassVar[BookieState]
+
+class PortRisk(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    PORT_RISK_UNSPECIFIED: _ClassVar[PortRisk]
+    PORT_RISK_OPEN_UNLESS_ENFORCED: _ClassVar[PortRisk]
+    PORT_RISK_OPEN: _ClassVar[PortRisk]
 SHARD_STATE_UNSPECIFIED: ShardState
 SHARD_STATE_OPEN: ShardState
 SHARD_STATE_SEALED: ShardState
@@ -191,6 +197,9 @@ BOOKIE_STATE_UNSPECIFIED: BookieState
 BOOKIE_STATE_WRITABLE: BookieState
 BOOKIE_STATE_READ_ONLY: BookieState
 BOOKIE_STATE_DRAINING: BookieState
+PORT_RISK_UNSPECIFIED: PortRisk
+PORT_RISK_OPEN_UNLESS_ENFORCED: PortRisk
+PORT_RISK_OPEN: PortRisk
 
 class Owner(_message.Message):
     __slots__ = ("broker_id", "session")
@@ -1031,7 +1040,7 @@ class ProducerRecord(_message.Message):
     def __init__(self, producer_id: _Optional[bytes] = ..., epoch: _Optional[int] = ..., noticed_us: _Optional[int] = ...) -> None: ...
 
 class BookieRegistration(_message.Message):
-    __slots__ = ("bookie_id", "address", "rack", "state", "disk_free_bytes", "disk_total_bytes", "ledger_floor", "version", "http_address", "internal_address", "plain_metadata", "notices", "gaps_known", "unknown_copies", "unknown_bytes", "unknown_uncounted", "keep_deleted_s", "disk_kept_bytes", "undo_from_us", "history_from_us", "disk_full_in_s", "features", "disk_stored_bytes", "disk_garbage_bytes", "disk_reserve_bytes", "disk_id", "unreached_by", "wal_disk_full", "cordoned", "is_written", "node")
+    __slots__ = ("bookie_id", "address", "rack", "state", "disk_free_bytes", "disk_total_bytes", "ledger_floor", "version", "http_address", "internal_address", "plain_metadata", "notices", "gaps_known", "unknown_copies", "unknown_bytes", "unknown_uncounted", "keep_deleted_s", "disk_kept_bytes", "undo_from_us", "history_from_us", "disk_full_in_s", "features", "disk_stored_bytes", "disk_garbage_bytes", "disk_reserve_bytes", "disk_id", "unreached_by", "wal_disk_full", "cordoned", "is_written", "node", "port_risk")
     BOOKIE_ID_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     RACK_FIELD_NUMBER: _ClassVar[int]
@@ -1063,6 +1072,7 @@ class BookieRegistration(_message.Message):
     CORDONED_FIELD_NUMBER: _ClassVar[int]
     IS_WRITTEN_FIELD_NUMBER: _ClassVar[int]
     NODE_FIELD_NUMBER: _ClassVar[int]
+    PORT_RISK_FIELD_NUMBER: _ClassVar[int]
     bookie_id: str
     address: str
     rack: str
@@ -1094,7 +1104,8 @@ class BookieRegistration(_message.Message):
     cordoned: bool
     is_written: bool
     node: str
-    def __init__(self, bookie_id: _Optional[str] = ..., address: _Optional[str] = ..., rack: _Optional[str] = ..., state: _Optional[_Union[BookieState, str]] = ..., disk_free_bytes: _Optional[int] = ..., disk_total_bytes: _Optional[int] = ..., ledger_floor: _Optional[int] = ..., version: _Optional[str] = ..., http_address: _Optional[str] = ..., internal_address: _Optional[str] = ..., plain_metadata: bool = ..., notices: _Optional[_Iterable[str]] = ..., gaps_known: bool = ..., unknown_copies: _Optional[int] = ..., unknown_bytes: _Optional[int] = ..., unknown_uncounted: bool = ..., keep_deleted_s: _Optional[int] = ..., disk_kept_bytes: _Optional[int] = ..., undo_from_us: _Optional[int] = ..., history_from_us: _Optional[int] = ..., disk_full_in_s: _Optional[int] = ..., features: _Optional[_Iterable[str]] = ..., disk_stored_bytes: _Optional[int] = ..., disk_garbage_bytes: _Optional[int] = ..., disk_reserve_bytes: _Optional[int] = ..., disk_id: _Optional[str] = ..., unreached_by: _Optional[_Iterable[str]] = ..., wal_disk_full: bool = ..., cordoned: bool = ..., is_written: bool = ..., node: _Optional[str] = ...) -> None: ...
+    port_risk: PortRisk
+    def __init__(self, bookie_id: _Optional[str] = ..., address: _Optional[str] = ..., rack: _Optional[str] = ..., state: _Optional[_Union[BookieState, str]] = ..., disk_free_bytes: _Optional[int] = ..., disk_total_bytes: _Optional[int] = ..., ledger_floor: _Optional[int] = ..., version: _Optional[str] = ..., http_address: _Optional[str] = ..., internal_address: _Optional[str] = ..., plain_metadata: bool = ..., notices: _Optional[_Iterable[str]] = ..., gaps_known: bool = ..., unknown_copies: _Optional[int] = ..., unknown_bytes: _Optional[int] = ..., unknown_uncounted: bool = ..., keep_deleted_s: _Optional[int] = ..., disk_kept_bytes: _Optional[int] = ..., undo_from_us: _Optional[int] = ..., history_from_us: _Optional[int] = ..., disk_full_in_s: _Optional[int] = ..., features: _Optional[_Iterable[str]] = ..., disk_stored_bytes: _Optional[int] = ..., disk_garbage_bytes: _Optional[int] = ..., disk_reserve_bytes: _Optional[int] = ..., disk_id: _Optional[str] = ..., unreached_by: _Optional[_Iterable[str]] = ..., wal_disk_full: bool = ..., cordoned: bool = ..., is_written: bool = ..., node: _Optional[str] = ..., port_risk: _Optional[_Union[PortRisk, str]] = ...) -> None: ...
 
 class Restored(_message.Message):
     __slots__ = ("copied_us", "restored_us", "ledgers_below")
@@ -1107,7 +1118,7 @@ class Restored(_message.Message):
     def __init__(self, copied_us: _Optional[int] = ..., restored_us: _Optional[int] = ..., ledgers_below: _Optional[int] = ...) -> None: ...
 
 class BrokerRegistration(_message.Message):
-    __slots__ = ("broker_id", "address", "version", "http_address", "leaving", "features", "kafka_address", "kafka_node", "tls_address", "internal_address", "plain_metadata", "heartbeats", "unfit", "end_reason", "pulsar_address", "kafka_listeners", "replicas", "certificate_address")
+    __slots__ = ("broker_id", "address", "version", "http_address", "leaving", "features", "kafka_address", "kafka_node", "tls_address", "internal_address", "plain_metadata", "heartbeats", "unfit", "end_reason", "pulsar_address", "kafka_listeners", "replicas", "certificate_address", "port_risk")
     class KafkaListenersEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -1133,6 +1144,7 @@ class BrokerRegistration(_message.Message):
     KAFKA_LISTENERS_FIELD_NUMBER: _ClassVar[int]
     REPLICAS_FIELD_NUMBER: _ClassVar[int]
     CERTIFICATE_ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    PORT_RISK_FIELD_NUMBER: _ClassVar[int]
     broker_id: str
     address: str
     version: str
@@ -1151,7 +1163,8 @@ class BrokerRegistration(_message.Message):
     kafka_listeners: _containers.ScalarMap[str, str]
     replicas: Replicas
     certificate_address: str
-    def __init__(self, broker_id: _Optional[str] = ..., address: _Optional[str] = ..., version: _Optional[str] = ..., http_address: _Optional[str] = ..., leaving: bool = ..., features: _Optional[_Iterable[str]] = ..., kafka_address: _Optional[str] = ..., kafka_node: _Optional[int] = ..., tls_address: _Optional[str] = ..., internal_address: _Optional[str] = ..., plain_metadata: bool = ..., heartbeats: bool = ..., unfit: _Optional[str] = ..., end_reason: _Optional[str] = ..., pulsar_address: _Optional[str] = ..., kafka_listeners: _Optional[_Mapping[str, str]] = ..., replicas: _Optional[_Union[Replicas, _Mapping]] = ..., certificate_address: _Optional[str] = ...) -> None: ...
+    port_risk: PortRisk
+    def __init__(self, broker_id: _Optional[str] = ..., address: _Optional[str] = ..., version: _Optional[str] = ..., http_address: _Optional[str] = ..., leaving: bool = ..., features: _Optional[_Iterable[str]] = ..., kafka_address: _Optional[str] = ..., kafka_node: _Optional[int] = ..., tls_address: _Optional[str] = ..., internal_address: _Optional[str] = ..., plain_metadata: bool = ..., heartbeats: bool = ..., unfit: _Optional[str] = ..., end_reason: _Optional[str] = ..., pulsar_address: _Optional[str] = ..., kafka_listeners: _Optional[_Mapping[str, str]] = ..., replicas: _Optional[_Union[Replicas, _Mapping]] = ..., certificate_address: _Optional[str] = ..., port_risk: _Optional[_Union[PortRisk, str]] = ...) -> None: ...
 
 class Cookie(_message.Message):
     __slots__ = ("bookie_id", "instance_id", "cluster", "directory_id")

@@ -5,6 +5,7 @@ from dataclasses import asdict, replace
 from magnetar.auth.authorizer import AccessView
 from magnetar.auth.grants import ALL_TOPICS
 from magnetar.catalog.errors import topic_name
+from magnetar.metadata.cluster.feature_level import EnabledFeatures
 from magnetar.metadata.model.access_codec import (
     action_from_message,
     grant_to_message,
@@ -31,7 +32,8 @@ _RULE_OF = {
 class AccessChecks:
     """`namespace` is that of Kafka's clients."""
 
-    def __init__(self, view: AccessView, namespace: str) -> None:
+    def __init__(self, view: AccessView, namespace: str, features: EnabledFeatures) -> None:
+        self._features = features
         self._view = view
         self._namespace = namespace
 
@@ -89,6 +91,7 @@ class AccessChecks:
             kafka_acls=map(self._acl_message, permissions.acls),
             group_acls=group_acls_to_message(self._view.group_acls),
             groups=caller.groups,
+            feature_level=self._features.level,
         )
 
     def _acl_message(self, acl: AclRecord) -> pb.KafkaAcl:

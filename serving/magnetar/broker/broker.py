@@ -84,7 +84,6 @@ from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.cluster.feature_level import EnabledFeatures
 from magnetar.metadata.cluster.ids import IdBlocks
 from magnetar.metadata.cluster.instance import read_instance
-from magnetar.metadata.model.access_records import AccessMode
 from magnetar.metadata.model.geo_records import GeoNamespace
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.levels import (
@@ -96,6 +95,7 @@ from magnetar.native.service import NativeStreams
 from magnetar.node.audit import AuditLog
 from magnetar.node.authorization import Authenticate, Authorizer
 from magnetar.node.declarations import services_of
+from magnetar.node.open_ports import port_risk
 from magnetar.node.rpc import Serve, Service
 from magnetar.node.server import PortCertificate, serve
 from magnetar.node.settings import BrokerSettings
@@ -700,6 +700,7 @@ class Broker:
             internal_address=self.ports.internal_address,
             certificate_address=self.ports.certificate_address,
             plain_metadata=self.settings.plain_metadata,
+            port_risk=port_risk(self.settings),
             heartbeats=self._detects_failures,
             replicas=Replicas(self.settings.ensemble_size, self.settings.write_quorum, self.settings.ack_quorum),
         )
@@ -715,8 +716,6 @@ class Broker:
         self._start_tasks()
         self.geo.start()
         log.info("broker is ready", broker=self.settings.id, address=self.address)
-        if self.tls_address and self.access.mode is AccessMode.OFF:
-            log.warning("connections are encrypted, but access control is off: see `magnetar access mode`")
 
     async def stop(self) -> None:
         """Completes accepted requests, hands off every shard and ends the session.

@@ -28,7 +28,7 @@ from magnetar.repair.workers import RepairWorkers
 from magnetar.roles.connections import RackTraffic, bookie_directory
 from magnetar.roles.own_certificate import own_certificate
 from magnetar.roles.private_files import keep_private
-from magnetar.roles.process import Ready, RoleError, join, replacement_of, run_role, start_http, wait_for_cluster
+from magnetar.roles.process import Ready, RoleError, check_open_ports, join, replacement_of, run_role, start_http, wait_for_cluster
 from magnetar.roles.segment_lifetimes import segment_lifetimes
 from magnetar.roles.waiting_bookie import Waiting, wait_for_rebuild
 
@@ -132,7 +132,7 @@ async def _start(settings: BookieSettings, repair_bookie: str | None, parts: Sta
     workers.start()
     repairing.extend((workers.replicator, reachability))
     parts.push("repair", workers.stop)
-    return Ready("bookie", settings.id, bookie.address, http, settings.cluster, is_enforced=modes[0].is_enforced)
+    return Ready("bookie", settings.id, bookie.address, http, settings.cluster)
 
 
 async def _join(
@@ -149,6 +149,7 @@ async def _join(
     if has_run:
         await wait_for_rebuild(settings, store, keyspace, certificate, waiting)
         await wait_for_cluster(settings, store, keyspace)
+        await check_open_ports(settings, store, keyspace)
     if repair_bookie is not None and await store.get(keyspace.cookie(repair_bookie)) is None:
         raise RoleError(f"there is no bookie {repair_bookie} to repair: start it without --repair-bookie")
     return store, keyspace

@@ -18,7 +18,6 @@ from magnetar.ledger.transport.probe import keep_confirming
 from magnetar.metadata.cluster.instance import read_instance
 from magnetar.metadata.cluster.last_seen import LastSeenRecords
 from magnetar.metadata.cluster.restore_watch import RestoreWatch
-from magnetar.metadata.model.access_records import AccessMode
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.store import MetadataStore, MetadataUnavailable
 from magnetar.node.audit import AuditFileError
@@ -128,7 +127,6 @@ async def _start(settings: BrokerSettings, parts: Stack, restores: RestoreWatch)
         settings.cluster,
         broker.tls_address,
         "" if kafka is None else kafka.address,
-        broker.access.mode is AccessMode.ENFORCE,
         "" if pulsar is None else pulsar.address,
     )
 

@@ -5,12 +5,14 @@ from collections.abc import Callable
 from magnetar.metadata.server.server import DATABASE_NAME, MetadataServer
 from magnetar.node.authorization import certificates_only
 from magnetar.node.lifecycle import Stack
+from magnetar.node.open_ports import open_ports
 from magnetar.node.server import InternalPort
 from magnetar.node.settings import MetadataSettings
 from magnetar.node.telemetry import new_registry
+from magnetar.roles.open_ports import metadata_refusal
 from magnetar.roles.own_certificate import own_certificate
 from magnetar.roles.private_files import keep_private
-from magnetar.roles.process import Ready, run_role, start_http
+from magnetar.roles.process import Ready, RoleError, run_role, start_http
 
 
 def run_metadata(settings: MetadataSettings, on_ready: Callable[[Ready], None]) -> None:
@@ -36,6 +38,8 @@ async def _start(settings: MetadataSettings, parts: Stack, started: list[Metadat
     def problems() -> list[str]:
         return started[0].problems() if started else ["the metadata server is starting"]
 
+    if refusal := await metadata_refusal(settings, settings.data_dir / DATABASE_NAME):
+        raise RoleError(refusal)
     certificate = await own_certificate("metadata", settings, registry, parts)
     if certificate is not None:
         keep_private(settings.data_dir, f"{DATABASE_NAME}*")
@@ -53,6 +57,7 @@ async def _start(settings: MetadataSettings, parts: Stack, started: list[Metadat
         authorizer=authorizer,
         internal=internal,
         per_host_max=settings.connections_per_host,
+        is_open=bool(open_ports(settings, is_enforced=False)),
     )
     parts.push("metadata server", server.stop)
     started.append(server)

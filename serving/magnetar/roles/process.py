@@ -34,14 +34,14 @@ from magnetar.node.settings import (
     Listening,
     MetadataSettings,
     is_every_interface,
-    is_loopback,
 )
 from magnetar.node.settings_loading import Loaded, SettingsError, load_settings
 from magnetar.node.telemetry import HttpApi, HttpServer
+from magnetar.roles.open_ports import member_refusal
 from magnetar.rpc.address import split_address
 from magnetar.rpc.channel import ChannelTls
 
-__all__ = ["SETTINGS", "Ready", "RoleError", "SettingsError", "exposed", "load", "run_role"]
+__all__ = ["SETTINGS", "Ready", "RoleError", "SettingsError", "load", "run_role"]
 
 METADATA_WAIT_S_MIN = 1.0
 RESTORED_STOP_S = 2.0
@@ -63,10 +63,7 @@ class RoleError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Ready:
-    """The addresses of a role that has started, which are printed once.
-
-    `is_enforced` is whether the role rejects requests that no grant allows.
-    """
+    """The addresses of a role that has started, which are printed once."""
 
     role: str
     id: str
@@ -75,7 +72,6 @@ class Ready:
     cluster: str
     tls_address: str = ""
     kafka: str = ""
-    is_enforced: bool = False
     pulsar: str = ""
 
 
@@ -168,20 +164,6 @@ def _check_reachable(settings: Listening) -> None:
         )
 
 
-def exposed(settings: Listening, is_enforced: bool) -> list[str]:
-    """Returns the addresses at which other hosts can use the role without a token or certificate."""
-    ports = [
-        getattr(settings, key, "")
-        for key in ("listen", "tls_listen", "kafka_listen", "pulsar_listen", "pulsar_relay_listen")
-    ]
-    if isinstance(settings, BrokerSettings) and settings.kafka_listen:
-        ports += [listener.listen for listener in settings.all_kafka_listeners if listener.name]
-    if is_enforced or not any(ports):
-        return []
-    listening = (*ports, settings.http_address)
-    return [address for address in listening if address and not is_loopback(split_address(address)[0])]
-
-
 def start_http(
     settings: Listening,
     registry: CollectorRegistry,
@@ -239,7 +221,13 @@ async def join(
     is_secure = bool(settings.internal_listen)
     if may_create:
         await wait_for_cluster(settings, store, keyspace)
-    await join_cluster(store, keyspace, new_cluster=settings.new_cluster, is_secure=is_secure, may_create=may_create)
+        # A server that is refused must not leave a cluster without access control behind.
+        await check_open_ports(settings, store, keyspace)
+    instance = await join_cluster(
+        store, keyspace, new_cluster=settings.new_cluster, is_secure=is_secure, may_create=may_create
+    )
+    if instance:
+        await check_open_ports(settings, store, keyspace)
     if not is_secure and await read_mode(store, keyspace) is AccessMode.ENFORCE:
         raise RoleError(
             "this cluster enforces access control, so its servers call each other only over TLS: set internal_listen "
@@ -256,6 +244,12 @@ async def wait_for_cluster(settings: Joining, store: MetadataStore, keyspace: Ke
             log.warning(f"this server waits, because {reason}")
         logged = reason
         await asyncio.sleep(CLUSTER_POLL_S)
+
+
+async def check_open_ports(settings: Joining, store: MetadataStore, keyspace: Keyspace) -> None:
+    """Raises RoleError if the server would let other hosts in without TLS and a login."""
+    if refusal := await member_refusal(settings, store, keyspace):
+        raise RoleError(refusal)
 
 
 async def _open_store(settings: Joining, open_s: float, tls: Callable[[], ChannelTls] | None) -> EtcdMetadata:

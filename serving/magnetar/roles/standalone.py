@@ -18,17 +18,20 @@ from magnetar.http_api.schemas import SchemaRest
 from magnetar.ledger.transport.bookie_directory import BookieDirectory
 from magnetar.ledger.transport.bookie_rpc import BookieRpc
 from magnetar.metadata.backends.sqlite import SqliteStore
+from magnetar.metadata.cluster.access_mode import read_mode
 from magnetar.metadata.cluster.feature_level import raise_level
 from magnetar.metadata.cluster.instance import STANDALONE_CLUSTER, read_instance
+from magnetar.metadata.model.access_records import AccessMode
 from magnetar.metadata.model.codec import DamagedRecord
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.model.levels import NEWEST_LEVEL
+from magnetar.metadata.model.levels import BASE_LEVEL, NEWEST_LEVEL
 from magnetar.metadata.model.records import BookieRegistration
 from magnetar.metadata.store import MetadataError
 from magnetar.node import lifecycle
 from magnetar.node.audit import AuditFileError
 from magnetar.node.logs import configure_server_logging
 from magnetar.node.memory_limit import EMBEDDED_BOOKIE_BYTES
+from magnetar.node.open_ports import open_ports
 from magnetar.node.registration import IdInUse
 from magnetar.node.rpc import ListenError
 from magnetar.node.scrapes import Scrapes
@@ -41,6 +44,7 @@ from magnetar.roles.broker import kafka_server, pulsar_server, with_barrier
 from magnetar.roles.errors import StandaloneError
 from magnetar.roles.identity_provider import identity_provider
 from magnetar.roles.late_imports import LateScheduleTarget, open_peer_transport
+from magnetar.roles.open_ports import is_being_upgraded, standalone_refusal
 from magnetar.roles.own_certificate import own_certificate, trust_clients
 from magnetar.roles.private_files import keep_private
 from magnetar.roles.process import RoleError, unless_stopped, with_cluster_defaults
@@ -221,10 +225,9 @@ async def _start(standalone: Standalone, store: SqliteStore, parts: lifecycle.St
             "start without --repair-bookie"
         )
     count = bookie_count(data_dir, standalone.bookies, stamped)
-    if await read_instance(store, keyspace):
-        # No server of an older version can join, because the metadata store is in this process. A store without a
-        # cluster stays empty, because it may be the replacement of a lost one.
-        await raise_level(store, keyspace, NEWEST_LEVEL)
+    hosts = _certified_hosts(standalone)
+    settings = _broker_settings(standalone, count, is_secure=bool(hosts))
+    await _raise_level_unless_open(standalone, settings, store, keyspace)
     bookies = await _start_bookies(standalone, count, store, keyspace, registry, parts)
 
     def connect(registration: BookieRegistration) -> BookieRpc:
@@ -238,8 +241,8 @@ async def _start(standalone: Standalone, store: SqliteStore, parts: lifecycle.St
         workers.start()
         parts.push(f"repair by {bookie.id}", workers.stop)
 
-    security = await _security(standalone, store, keyspace, registry, parts)
-    settings = await with_cluster_defaults(_broker_settings(standalone, count, security), store, keyspace)
+    security = await _security(standalone, hosts, store, keyspace, registry, parts) if hosts else None
+    settings = await with_cluster_defaults(settings, store, keyspace)
     await store_settings(store, keyspace, assigned_values(BrokerSettings, standalone.settings))
     certificate = security.certificate if security else await own_certificate("broker", settings, registry, parts)
     if security is not None:
@@ -282,6 +285,32 @@ async def _start(standalone: Standalone, store: SqliteStore, parts: lifecycle.St
     )
 
 
+async def _raise_level_unless_open(
+    standalone: Standalone, settings: BrokerSettings, store: SqliteStore, keyspace: Keyspace
+) -> None:
+    """Raises the feature level, which no older server can object to, because the metadata store is in this process.
+
+    A directory of an earlier release stays at its level while the server has open ports, so that its command line keeps
+    working. For any other directory, this raises StandaloneError.
+    """
+    http_listen = settings.http_listen or f"{standalone.host}:{_http_port(standalone, standalone.port)}"
+    is_enforced = standalone.secure or await read_mode(store, keyspace) is AccessMode.ENFORCE
+    ports = open_ports(settings.model_copy(update={"http_listen": http_listen}), is_enforced=is_enforced)
+    if ports:
+        if not await is_being_upgraded(store, keyspace):
+            raise StandaloneError(standalone_refusal(ports, standalone.port))
+        log.warning(f"newer features stay disabled, because {standalone_refusal(ports, standalone.port)}")
+    # A store without a cluster stays empty, because it may be the replacement of a lost one.
+    if await read_instance(store, keyspace):
+        await raise_level(store, keyspace, BASE_LEVEL if ports else NEWEST_LEVEL)
+
+
+def _http_port(standalone: Standalone, client_port: int) -> int:
+    if standalone.http_port is not None:
+        return standalone.http_port
+    return client_port + 1 if standalone.port else 0
+
+
 def _start_http(
     standalone: Standalone,
     broker: Broker,
@@ -297,25 +326,16 @@ def _start_http(
     http = HttpServer(
         registry, problems, None if certificate is None else certificate.context, scrapes, SchemaRest(lambda: broker)
     )
-    port = standalone.http_port
-    if port is None:
-        port = (broker.ports.tls_port or broker.port) + 1 if standalone.port else 0
+    port = _http_port(standalone, broker.ports.tls_port or broker.port)
     bound_port = http.start(settings.http_listen or f"{standalone.host}:{port}")
     parts.push("http", http.stop)
     return bound_port
 
 
-async def _security(
-    standalone: Standalone,
-    store: SqliteStore,
-    keyspace: Keyspace,
-    registry: CollectorRegistry,
-    parts: lifecycle.Stack,
-) -> StandaloneSecurity | None:
-    """Starts security, or returns None if the directory was never used with --secure. Raises StandaloneError."""
-    folder = standalone.data_dir / SECURITY_FOLDER
-    if not standalone.secure and not folder.exists():
-        return None
+def _certified_hosts(standalone: Standalone) -> list[str]:
+    """Returns the hosts for the certificate, or none if the server is not secure. Raises StandaloneError."""
+    if not standalone.secure and not (standalone.data_dir / SECURITY_FOLDER).exists():
+        return []
     hosts = [split_address(standalone.advertise)[0]] if standalone.advertise else []
     if not is_every_interface(standalone.host):
         hosts.append(standalone.host)
@@ -324,23 +344,36 @@ async def _security(
             f"a secure server at --host {standalone.host} needs --advertise HOST:PORT: its certificate has to name the "
             "host by which clients connect"
         )
+    return hosts
+
+
+async def _security(
+    standalone: Standalone,
+    hosts: list[str],
+    store: SqliteStore,
+    keyspace: Keyspace,
+    registry: CollectorRegistry,
+    parts: lifecycle.Stack,
+) -> StandaloneSecurity:
+    """Starts security. Raises StandaloneError."""
     # Imported here so that servers without security need neither its libraries nor their memory.
     from magnetar.roles.standalone_security import StandaloneSecurity
 
-    security = StandaloneSecurity(folder, hosts, store, keyspace)
+    security = StandaloneSecurity(standalone.data_dir / SECURITY_FOLDER, hosts, store, keyspace)
     await security.start(registry, parts, reset=standalone.secure)
     return security
 
 
-def _broker_settings(standalone: Standalone, bookies: int, security: StandaloneSecurity | None) -> BrokerSettings:
+def _broker_settings(standalone: Standalone, bookies: int, *, is_secure: bool) -> BrokerSettings:
     """Derives the broker's settings from the standalone server's options. Raises SettingsError."""
     write_quorum = min(ENSEMBLE_MAX, bookies)
     listen = f"{standalone.host}:{standalone.port}"
-    if security is None:
+    tls_dir = str(standalone.data_dir / SECURITY_FOLDER / "broker")
+    if not is_secure:
         ports = {"listen": listen, "advertised_address": standalone.advertise}
     else:
         ports = {
-            "tls_dir": str(security.tls_dir),
+            "tls_dir": tls_dir,
             "tls_listen": listen,
             "tls_advertised_address": standalone.advertise,
             "internal_listen": "127.0.0.1:0",
@@ -368,7 +401,7 @@ def _broker_settings(standalone: Standalone, bookies: int, security: StandaloneS
         raise SettingsError(
             f"ensemble_size is larger than the number of bookies: start with --bookies {settings.ensemble_size}"
         )
-    if security is not None and settings.tls_dir != str(security.tls_dir):
+    if is_secure and settings.tls_dir != tls_dir:
         raise SettingsError("a secure standalone server manages its own certificate: remove --set tls_dir")
     return settings
 

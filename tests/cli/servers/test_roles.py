@@ -25,7 +25,7 @@ from magnetar.metadata.backends.etcd import EtcdMetadata
 from magnetar.metadata.store import MetadataUnavailable, Put
 from magnetar.node.settings import BrokerSettings
 from magnetar.roles import workers
-from magnetar.roles.process import RoleError, exposed, http_for_others
+from magnetar.roles.process import RoleError, http_for_others
 from magnetar.roles.workers import Worker, worker_assignments
 from testing.suspend import suspend
 
@@ -270,27 +270,14 @@ def test_a_port_in_use_is_named(roles: Roles, metadata: dict[str, Any], tmp_path
         assert roles.refused("broker", "id=b", metadata["url"], f"http_listen={address}", words=words)
 
 
-def test_listening_for_other_hosts_needs_an_address_for_them_and_is_warned_of(
+def test_listening_for_other_hosts_needs_an_address_for_them_and_security(
     roles: Roles, metadata: dict[str, Any]
 ) -> None:
-    everywhere = ("id=open", "listen=0.0.0.0:0", metadata["url"])
+    everywhere = ("id=open", "listen=0.0.0.0:0", "http_listen=127.0.0.1:0", metadata["url"])
     words = ("every interface", "--set advertised_address=HOST:PORT")
     assert roles.refused("broker", *everywhere, words=words)
-    broker, line = roles.start("broker", *everywhere, "advertised_address=host7.example:7650")
-    assert line["address"] == "host7.example:7650"
-    ended = broker.end(signal.SIGTERM)
-    assert ended.code == 0
-    assert ended.err.count("\n") == 1
-    assert "warning: listening on 0.0.0.0:0" in ended.err
-    assert "without security" in ended.err
-
-
-def test_ports_that_ask_for_a_certificate_or_a_grant_are_no_reason_for_a_warning() -> None:
-    secure = {"id": "b", "tls_dir": "/x", "internal_listen": "b.example:7850"}
-    assert exposed(BrokerSettings(**secure), is_enforced=False) == []
-    clients = BrokerSettings(**secure, tls_listen="b.example:7750")
-    assert exposed(clients, is_enforced=False) == ["b.example:7750", "b.example:7851"]
-    assert exposed(clients, is_enforced=True) == []
+    words = ("--set internal_listen=", "magnetar broker --insecure", "ports=`0.0.0.0:0`")
+    assert roles.refused("broker", *everywhere, "advertised_address=host7.example:7650", words=words)
 
 
 # --- stopping ---

@@ -163,7 +163,7 @@ def test_a_port_in_use_is_named(magnetar: Any, tmp_path: Path) -> None:
         assert refused(magnetar, tmp_path / "a", str(port), options=("--port", port))
         assert refused(magnetar, tmp_path / "b", str(port), options=("--http-port", port))
     # The refused start has left nothing that prevents another one.
-    assert refused(magnetar, tmp_path / "a", "999.999.999.999", options=("--host", "999.999.999.999"))
+    assert refused(magnetar, tmp_path / "a", "999.999.999.999", options=("--host", "999.999.999.999", "--insecure"))
 
 
 def test_a_directory_that_cannot_be_used_is_named(magnetar: Any, tmp_path: Path) -> None:

@@ -8,11 +8,11 @@ from prometheus_client import CollectorRegistry
 
 from magnetar.client import connect
 from magnetar.node.certificates import new_authority
+from magnetar.node.open_ports import open_ports
 from magnetar.node.rpc import ListenError
 from magnetar.node.settings import BrokerSettings
 from magnetar.node.settings_loading import SettingsError, make_settings
 from magnetar.node.tls import ServerCertificate
-from magnetar.roles.process import exposed
 from magnetar.roles.workers import worker_assignments
 from testing.certificate_files import write_certificate
 
@@ -114,7 +114,7 @@ def test_a_mistake_in_the_settings_is_explained(assignment, message):
         make_settings(BrokerSettings, "broker", {"id": "b", **TWO}, "test", [assignment])
 
 
-def test_workers_and_the_warning_about_open_ports_know_the_listeners():
+def test_workers_and_the_check_of_open_ports_know_the_listeners():
     settings = BrokerSettings(
         id="b", kafka_listen="127.0.0.1:0", kafka_listeners="a://0.0.0.0:100", kafka_advertised_listeners="a://h:200"
     )
@@ -122,4 +122,4 @@ def test_workers_and_the_warning_about_open_ports_know_the_listeners():
         "kafka_listeners=a://0.0.0.0:102",
         "kafka_advertised_listeners=a://h:202",
     ]
-    assert exposed(settings, is_enforced=False) == ["0.0.0.0:100"]
+    assert open_ports(settings, is_enforced=False) == ["0.0.0.0:100"]

@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from magnetar.cli.framework.command import Output, OutputOption
+from magnetar.cli.servers.insecure import InsecureOption, with_insecure
 from magnetar.cli.servers.role_process import ConfigOption, PrintConfigOption, SetOption, run_role_process
 
 if TYPE_CHECKING:
@@ -14,6 +15,7 @@ if TYPE_CHECKING:
 def bookie(
     config: ConfigOption = None,
     assignments: SetOption = None,
+    insecure: InsecureOption = False,
     print_config: PrintConfigOption = False,
     repair_bookie: Annotated[
         str | None,
@@ -24,6 +26,7 @@ def bookie(
     output: OutputOption = Output.table,
 ) -> None:
     """Runs a bookie, a storage node, until Ctrl-C or SIGTERM. Needs id and data_dir; see --print-config."""
+    assignments = with_insecure(assignments, insecure)
 
     def start() -> Start:
         from magnetar.roles.bookie import run_bookie

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from magnetar.cli.framework.command import Output, OutputOption
+from magnetar.cli.servers.insecure import InsecureOption, with_insecure
 from magnetar.cli.servers.role_process import ConfigOption, PrintConfigOption, SetOption, run_role_process
 
 if TYPE_CHECKING:
@@ -21,10 +22,12 @@ def broker(
             min=1, max=64, help="Run this many broker processes, named ID-0, ID-1, ..., on every second port."
         ),
     ] = None,
+    insecure: InsecureOption = False,
     print_config: PrintConfigOption = False,
     output: OutputOption = Output.table,
 ) -> None:
     """Runs a broker, which serves topics, until Ctrl-C or SIGTERM. Needs an id: --set id=NAME."""
+    assignments = with_insecure(assignments, insecure)
 
     def start() -> Start:
         if workers is not None:

@@ -20,6 +20,7 @@ from magnetar.cli.framework.command import (
     fail,
 )
 from magnetar.cli.framework.output import emit_json, note
+from magnetar.cli.servers.insecure import InsecureOption, check_not_open
 from magnetar.cli.servers.installation import server_missing
 from magnetar.cli.servers.role_process import log_as_text, needs_server
 from magnetar.console.http.permissions import Permissions
@@ -29,8 +30,6 @@ from magnetar.console.server import HOST, PORT, RESPONSE_S, ConsoleServer, Team
 CHECK_S = 1.0
 """The interval between checks that the web server is still running."""
 
-
-LOOPBACK = ("127.0.0.1", "localhost", "::1")
 
 NEEDED = ("jinja2", "starlette", "uvicorn")
 
@@ -91,7 +90,9 @@ def console(
     tls: Annotated[
         Path | None,
         typer.Option(
-            "--tls", metavar="DIR", help="Directory with tls.crt and tls.key. Omit it if a proxy terminates TLS."
+            "--tls",
+            metavar="DIR",
+            help="Directory with tls.crt and tls.key. Omit it if a proxy on this host terminates TLS.",
         ),
     ] = None,
     data_dir: Annotated[
@@ -102,6 +103,7 @@ def console(
     ] = None,
     changes: ChangesOption = None,
     messages: MessagesOption = None,
+    insecure: InsecureOption = False,
     output: OutputOption = Output.table,
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = RESPONSE_S,
@@ -121,6 +123,8 @@ def console(
         permissions_for(changes, messages) if team is None else Permissions(changes is not False, messages is not False)
     )
     connect(server, timeout=timeout)  # Raises InvalidArgument here, and not in the thread of the web server.
+    if not insecure:
+        check_not_open("console", host, server, timeout, tls=tls, has_ca=True)  # A client with a token uses TLS.
     if data_dir is not None:
         data_dir.mkdir(parents=True, exist_ok=True)
     log_as_text()
@@ -171,10 +175,6 @@ def team_for(url: str, host: str, certificate: Path | None) -> Team | None:
             "a console with a login needs a token of its own with the view permission: give it with --token-file or "
             "--context, without a certificate",
             EXIT_USAGE,
-        )
-    if certificate is None and host not in LOOPBACK:
-        note(
-            "magnetar console: the proxy forwards tokens in plain text: also use --tls, unless that network is trusted"
         )
     return Team(site, host, certificate)
 

@@ -26,8 +26,9 @@ from magnetar.cli.framework.command import (
     fail,
 )
 from magnetar.cli.framework.output import emit_json, note
+from magnetar.cli.servers.insecure import InsecureOption, check_not_open
 from magnetar.cli.servers.installation import server_missing
-from magnetar.cli.servers.role_process import announcing, log_as_text, warn_of_exposure
+from magnetar.cli.servers.role_process import announcing, log_as_text
 from magnetar.gateway.server import GatewayServer
 from magnetar.gateway.settings import HOST, HTTP_PORT, STREAMS_DEFAULT, Addresses, Limits, Settings, StartError
 from magnetar.roles.child import end_with_parent
@@ -35,7 +36,6 @@ from magnetar.roles.child import end_with_parent
 CHECK_S = 1.0
 """The interval between checks that the gateway is still running."""
 OPEN_FILES = 65_536
-LOOPBACK = ("127.0.0.1", "localhost", "::1", "[::1]")
 
 
 def host_name(text: str) -> str:
@@ -77,6 +77,7 @@ def gateway(
     max_streams: Annotated[
         int, typer.Option(min=1, help="Limit on reads, event streams and subscriptions. Pulls get 25 times it.")
     ] = STREAMS_DEFAULT,
+    insecure: InsecureOption = False,
     output: OutputOption = Output.table,
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = 30.0,
@@ -87,6 +88,8 @@ def gateway(
     for sign in (signal.SIGINT, signal.SIGTERM):
         signal.signal(sign, lambda *_: stop.set())
     ca = _cluster_ca()
+    if not insecure:
+        check_not_open("gateway", host, server, timeout, tls=tls, has_ca=ca is not None)
     if grpc_port is None and 0 < port < 65535:
         grpc_port = port + 1
     settings = Settings(
@@ -108,10 +111,6 @@ def gateway(
             emit_json({"gateway": addresses.http, "gateway_grpc": addresses.grpc})
         else:
             print(f"magnetar gateway: {described(addresses)}")
-    if host not in LOOPBACK and ca is None:
-        warn_of_exposure([host])
-    elif host not in LOOPBACK and tls is None:
-        note("magnetar gateway: callers' tokens arrive in plain text: use --tls, unless this network is trusted")
     while not stop.wait(CHECK_S):
         if not running.is_running:
             fail("the gateway has stopped unexpectedly; MAGNETAR_LOG=debug shows why", EXIT_ERROR)

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from magnetar.cli.framework.command import EXIT_ERROR, EXIT_USAGE, Output, fail
-from magnetar.cli.framework.output import drop_unwritten, emit_json, emit_table, note
+from magnetar.cli.framework.output import drop_unwritten, emit_json, emit_table
 from magnetar.cli.servers.installation import server_missing
 from magnetar.roles.child import end_with_parent
 from magnetar.roles.systemd import notify_ready
@@ -69,7 +69,6 @@ def run_role_process(
     def on_ready(ready: Ready) -> None:
         with announcing():
             print_ready(ready, output)
-        warn_of_exposure(process.exposed(loaded.settings, ready.is_enforced))
 
     try:
         run(loaded.settings, on_ready)
@@ -137,7 +136,6 @@ def print_ready(ready: Ready, output: Output) -> None:
     if output is Output.json:
         optional = ("tls_address", "kafka", "pulsar")
         shown = {name: value for name, value in asdict(ready).items() if value or name not in optional}
-        del shown["is_enforced"]
         emit_json(shown)
     else:
         name = f"{ready.role} {ready.id}".strip()
@@ -145,13 +143,6 @@ def print_ready(ready: Ready, output: Output) -> None:
         kafka = f", Kafka clients at {ready.kafka}" if ready.kafka else ""
         pulsar = f", Pulsar clients at {ready.pulsar}" if ready.pulsar else ""
         print(f"magnetar {name}: serves at {ready.address}{tls}{kafka}{pulsar}, http://{ready.http}")
-
-
-def warn_of_exposure(addresses: list[str]) -> None:
-    """Warns that other hosts can reach this role at `addresses` without security."""
-    if addresses:
-        where = " and ".join(addresses)
-        note(f"magnetar: warning: listening on {where} without security: any host that reaches it can read and write")
 
 
 def show_settings(role: str, table: list[tuple[str, Any, str]], output: Output) -> None:

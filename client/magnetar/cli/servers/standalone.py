@@ -17,7 +17,8 @@ from magnetar.cli.servers.gateway import (
     host_name,
     origin,
 )
-from magnetar.cli.servers.role_process import announcing, drop_annotations, import_log, needs_server, warn_of_exposure
+from magnetar.cli.servers.insecure import InsecureOption, with_insecure
+from magnetar.cli.servers.role_process import announcing, drop_annotations, import_log, needs_server
 from magnetar.gateway.settings import Addresses, StartError
 from magnetar.roles.child import end_with_parent
 from magnetar.rpc.address import BROKER_PORT, bracketed, split_address
@@ -129,6 +130,7 @@ def standalone(
     repair_bookie: RepairBookieOption = None,
     advertise: AdvertiseOption = None,
     secure: SecureOption = False,
+    insecure: InsecureOption = False,
     drill: DrillOption = False,
     console: ConsoleOption = None,
     gateway: GatewayOption = None,
@@ -165,14 +167,12 @@ def standalone(
         _start_console(embedded_console, where, console, output)
         if addresses is not None and output is Output.table:
             note(f"magnetar standalone: gateway {described(addresses)}")
-        if host not in ("127.0.0.1", "localhost", "[::1]") and not where.context:
-            warn_of_exposure([host])
 
     def before_stop() -> None:
         embedded_gateway.stop()
         embedded_console.stop()
 
-    assignments = [*(assignments or ()), *(["drill=true"] if drill else ())]
+    assignments = [*with_insecure(assignments, insecure), *(["drill=true"] if drill else ())]
     settings = roles.Standalone(
         data_dir, host, port, http_port, bookies, repair_bookie, advertise or "", kafka_port, secure, assignments
     )

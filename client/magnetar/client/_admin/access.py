@@ -170,6 +170,7 @@ class AccessIdentity:
         expires: When the client's token or certificate expires, or None.
         group_acls: The cluster's rule, as in `GroupAclStatus`.
         groups: The user's groups at the identity provider, each as "group:NAME". Their grants and ACLs are included.
+        feature_level: The cluster's feature level, or 0 if the broker is older than 0.7.0.
     """
 
     principal: str
@@ -179,6 +180,7 @@ class AccessIdentity:
     kafka_acls: tuple[KafkaAcl, ...] = ()
     group_acls: str = "undecided"
     groups: tuple[str, ...] = ()
+    feature_level: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -441,6 +443,7 @@ class AccessControl(AdminCalls):
             tuple(map(_acl, response.kafka_acls)),
             _name_of(_GROUP_ACLS, response.group_acls),
             tuple(response.groups),
+            response.feature_level,
         )
 
     async def mode(self, mode: AccessModeName | None = None, *, dry_run: bool = False) -> AccessStatus:

@@ -70,6 +70,7 @@ from magnetar.metadata.store import (
     TxnResult,
     check_txn,
 )
+from magnetar.rpc.address import is_loopback_address
 from magnetar.rpc.channel import ChannelTls
 from magnetar.runtime.batcher import AnyRequests, Batcher, BatchRejected
 
@@ -304,6 +305,19 @@ class EtcdMetadata:
         self._leases = {held for held in self._leases if not held.lost} | {lease}
         return lease
 
+    async def is_open_metadata_server(self) -> bool:
+        """Returns whether the store is Magnetar's metadata server, with an open port. Raises MetadataError.
+
+        A server before 0.7.0 does not say so, and is judged by its URLs.
+        """
+        self._channel.check_open()
+        response = await self._channel.ask(MEMBER_LIST, pb.MemberListRequest(), repeatable=True)
+        return any(
+            member.is_open if member.HasField("is_open") else any(map(_is_open_url, member.client_urls))
+            for member in response.members
+            if member.HasField("is_open") or (member.name == "magnetar" and not member.peer_urls)
+        )
+
     async def advertised_urls(self) -> list[str]:
         """Returns the client URLs of the store's members. Raises MetadataError."""
         self._channel.check_open()
@@ -383,3 +397,7 @@ def _checked() -> Iterator[None]:
         yield
     except BadResponse as error:
         raise MetadataUnavailable(f"the metadata store sent an invalid response: reason=`{error}`") from error
+
+
+def _is_open_url(url: str) -> bool:
+    return url.startswith("http://") and not is_loopback_address(url.removeprefix("http://"))

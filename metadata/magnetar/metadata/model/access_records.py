@@ -34,6 +34,14 @@ class AccessMode(Enum):
     """Calls that no grant allows are rejected."""
 
 
+class PortRisk(Enum):
+    """Whether a server lets other hosts in without TLS and a login, although its operator has not asked for that."""
+
+    NONE = 0
+    OPEN_UNLESS_ENFORCED = 1
+    OPEN = 2
+
+
 class GroupAcls(Enum):
     """Whether each subscription and consumer group needs a permission for its name (`auth/permissions.py`)."""
 

@@ -13,6 +13,7 @@ from typing import Any, cast
 
 from google.protobuf.message import DecodeError, Message
 
+from magnetar.metadata.model.access_records import PortRisk
 from magnetar.metadata.model.controls import controls_from_message, controls_to_message
 from magnetar.metadata.model.records import (
     COPY_BYTES_PER_S,
@@ -1028,6 +1029,7 @@ def encode_bookie(registration: BookieRegistration) -> bytes:
         http_address=registration.http_address,
         internal_address=registration.internal_address,
         plain_metadata=registration.plain_metadata,
+        port_risk=cast("pb.PortRisk", registration.port_risk.value),
         notices=registration.notices,
         gaps_known=registration.gaps_known,
         unknown_copies=registration.unknown_copies,
@@ -1066,6 +1068,7 @@ def decode_bookie(data: bytes) -> BookieRegistration:
         http_address=message.http_address,
         internal_address=message.internal_address,
         plain_metadata=message.plain_metadata,
+        port_risk=enum_of(PortRisk, message.port_risk),
         notices=tuple(message.notices),
         gaps_known=message.gaps_known,
         unknown_copies=message.unknown_copies,
@@ -1099,6 +1102,7 @@ def encode_broker(registration: BrokerRegistration) -> bytes:
         tls_address=registration.tls_address,
         internal_address=registration.internal_address,
         plain_metadata=registration.plain_metadata,
+        port_risk=cast("pb.PortRisk", registration.port_risk.value),
         kafka_address=registration.kafka_address,
         pulsar_address=registration.pulsar_address,
         kafka_node=registration.kafka_node,
@@ -1124,6 +1128,7 @@ def decode_broker(data: bytes) -> BrokerRegistration:
         tls_address=message.tls_address,
         internal_address=message.internal_address,
         plain_metadata=message.plain_metadata,
+        port_risk=enum_of(PortRisk, message.port_risk),
         kafka_address=message.kafka_address,
         pulsar_address=message.pulsar_address,
         kafka_node=message.kafka_node,

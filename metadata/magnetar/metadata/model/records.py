@@ -13,6 +13,7 @@ Pure: this module does no I/O.
 from dataclasses import dataclass, field, replace
 from enum import Enum
 
+from magnetar.metadata.model.access_records import PortRisk
 from magnetar.metadata.model.controls import NO_CONTROLS, DeliveryControls
 from magnetar.wire.filters import Filter
 
@@ -1074,6 +1075,7 @@ class BookieRegistration:
     node: str = ""
     cordoned: bool = False
     is_written: bool = False
+    port_risk: PortRisk = PortRisk.NONE
 
     @property
     def available_bytes(self) -> int:
@@ -1113,6 +1115,7 @@ class BrokerRegistration:
     replicas: Replicas | None = None
     """The replicas of topics whose policy sets none. Brokers before 0.6.0 do not register them."""
     certificate_address: str = ""
+    port_risk: PortRisk = PortRisk.NONE
 
 
 @dataclass(frozen=True, slots=True)

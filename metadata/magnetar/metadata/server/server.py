@@ -67,6 +67,8 @@ class MetadataServer:
     ) -> None:
         self._watches = watches
         self._engine = engine
+        self.is_open = False
+        """Whether the server has an open port (`node/open_ports.py`), which blocks a raise of the feature level."""
         self._retention = retention
         self._streams: set[WatchStream] = set()
         self._stream_counts = {"watch": 0, "keep_alive": 0}
@@ -96,6 +98,7 @@ class MetadataServer:
         authorizer: Authorizer | None = None,
         internal: InternalPort | None = None,
         per_host_max: int = 0,
+        is_open: bool = False,
     ) -> Self:
         """Opens or creates the database in `data_dir` and starts serving it.
 
@@ -122,6 +125,7 @@ class MetadataServer:
         engine = await SqliteEngine.open(data_dir / DATABASE_NAME, watches, serving=True, clock=clock)
         watches.compacted = engine.opened.compacted
         server = cls(watches, engine, registry, retention or Retention())
+        server.is_open = is_open
         try:
             await server._start(listen, advertised_address, authorizer, internal, per_host_max)
         except BaseException:
@@ -380,7 +384,7 @@ class MetadataServer:
         parse(pb.MemberListRequest, data)
         urls = [f"http://{self.address}"] if self.address != self.internal_address else []
         urls += [f"https://{self.internal_address}"] if self.internal_address else []
-        member = pb.Member(id=self._engine.opened.member_id, name=MEMBER_NAME, client_urls=urls)
+        member = pb.Member(id=self._engine.opened.member_id, name=MEMBER_NAME, client_urls=urls, is_open=self.is_open)
         return pb.MemberListResponse(header=self._header(), members=[member])
 
     async def _alarm(self, data: bytes) -> Message:

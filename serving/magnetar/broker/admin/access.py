@@ -31,6 +31,7 @@ from magnetar.catalog.errors import checked_name, operation_refused, too_many_ch
 from magnetar.catalog.updates import RecordUpdater
 from magnetar.metadata import listing
 from magnetar.metadata.cluster.barrier import access_warning
+from magnetar.metadata.cluster.feature_level import read_level
 from magnetar.metadata.cluster.linearizable import compare_with_present
 from magnetar.metadata.deletion import deleting
 from magnetar.metadata.model.access_codec import (
@@ -52,11 +53,13 @@ from magnetar.metadata.model.access_records import (
     AclRecord,
     Action,
     GrantRecord,
+    PortRisk,
     ResourceType,
     TokenRecord,
 )
 from magnetar.metadata.model.codec import DamagedRecord, decode_broker
 from magnetar.metadata.model.keyspace import Keyspace
+from magnetar.metadata.model.levels import FEATURE_LEVELS, SAFE_DEFAULTS
 from magnetar.metadata.model.records import BrokerRegistration
 from magnetar.metadata.store import (
     Compare,
@@ -219,7 +222,7 @@ class AccessAdmin:
     async def _blockers(self, mode: AccessMode) -> list[str]:
         """Returns the reasons why the mode cannot be set yet, each with its remedy."""
         if mode is not AccessMode.ENFORCE:
-            return []
+            return await self._opened_ports()
         blockers = await read_plain_links(self._store, self._keyspace)
         operators = [grant.principal for grant, _ in self._operators(self._grants(), self._view.known_tokens())]
         if is_locked_out(operators, await self._brokers()):
@@ -228,6 +231,15 @@ class AccessAdmin:
                 f"has a grant of operate on '{ALL_TOPICS}'"
             )
         return blockers
+
+    async def _opened_ports(self) -> list[str]:
+        """Returns why access control must stay enforced: brokers would let everyone in, and not start again."""
+        if await read_level(self._store, self._keyspace) < FEATURE_LEVELS[SAFE_DEFAULTS]:
+            return []
+        names = [one.broker_id for one in await self._brokers() if one.port_risk is PortRisk.OPEN_UNLESS_ENFORCED]
+        remedy = f"restart them with --insecure first, or grant permissions to {ANONYMOUS} instead"
+        problem = f"other hosts could then use brokers without a login: {remedy} (brokers=`{', '.join(names)}`)"
+        return [problem] if names else []
 
     async def _check_operated(self, principal: str, revoked: Iterable[str]) -> list[Compare]:
         """Checks that revoking these records leaves someone who can administer the cluster.

@@ -4,10 +4,13 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 
+from magnetar.broker.health.plaintext import open_servers
 from magnetar.catalog.errors import operation_refused
+from magnetar.metadata.cluster.access_mode import read_mode
 from magnetar.metadata.cluster.feature_level import EnabledFeatures, raise_level, read_versions
+from magnetar.metadata.model.access_records import AccessMode
 from magnetar.metadata.model.keyspace import Keyspace
-from magnetar.metadata.model.levels import NEWEST_LEVEL, Versions
+from magnetar.metadata.model.levels import FEATURE_LEVELS, NEWEST_LEVEL, SAFE_DEFAULTS, Versions
 from magnetar.metadata.outage import read_or_recall
 from magnetar.metadata.store import MetadataStore
 from magnetar.node.authorization import Rule
@@ -44,6 +47,8 @@ class LevelAdmin:
                     f"the feature level cannot be raised yet: upgrade these {role} first "
                     f"({role}=`{', '.join(outdated or old_bookies)}`)"
                 )
+            if versions.level < FEATURE_LEVELS[SAFE_DEFAULTS] <= possible:
+                await self._check_no_open_ports()
             if not request.dry_run:
                 await raise_level(self._store, self._keyspace, possible)
             versions = replace(versions, level=possible)
@@ -54,3 +59,12 @@ class LevelAdmin:
             outdated_brokers=outdated,
             outdated_bookies=old_bookies,
         )
+
+    async def _check_no_open_ports(self) -> None:
+        """Refuses a level at which a running server would not start again."""
+        is_enforced = await read_mode(self._store, self._keyspace) is AccessMode.ENFORCE
+        if servers := await open_servers(self._store, self._keyspace, is_enforced=is_enforced):
+            raise operation_refused(
+                f"the feature level cannot be raised yet, because other hosts can use {servers} without TLS and a "
+                "login: enable TLS and `magnetar access mode enforce`, or restart these servers with --insecure"
+            )

@@ -142,7 +142,7 @@ def admin_parts(
     unused, namespace_seen = UnusedTopics(topics, records, owners, reshards.execute), broker.access.seen_namespace
     return (
         GroupAclAdmin(store, keyspace, broker.access, groups.names),
-        AccessChecks(broker.access, settings.kafka_namespace),
+        AccessChecks(broker.access, settings.kafka_namespace, broker.features),
         *(owners, tier, open_ledgers, storage, groups),
         TopicAdmin(topics, broker.partitions, records, owners, broker.delete_topic, unused, namespace_seen),
         reshards,

@@ -6,6 +6,7 @@ from typing import Protocol, runtime_checkable
 
 from magnetar.metadata import listing
 from magnetar.metadata.cluster.barrier import backend_of
+from magnetar.metadata.model.access_records import PortRisk
 from magnetar.metadata.model.codec import decode_bookie, decode_broker
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.records import BookieRegistration, BrokerRegistration
@@ -52,6 +53,8 @@ class RemoteStore(Protocol):
 
     async def advertised_urls(self) -> list[str]: ...
 
+    async def is_open_metadata_server(self) -> bool: ...
+
 
 async def plain_metadata_ports(store: MetadataStore) -> list[str]:
     """Returns at most one notice, naming the plaintext ports that the metadata store advertises."""
@@ -65,6 +68,18 @@ async def plain_metadata_ports(store: MetadataStore) -> list[str]:
     return (
         [f"the metadata store has a plain-text port at {plain}, which exposes all metadata: {remedy}"] if plain else []
     )
+
+
+async def open_servers(store: MetadataStore, keyspace: Keyspace, *, is_enforced: bool) -> str:
+    """Names the running servers that have an open port (`node/open_ports.py`), or returns "". Raises MetadataError."""
+    risks = {PortRisk.OPEN} if is_enforced else {PortRisk.OPEN, PortRisk.OPEN_UNLESS_ENFORCED}
+    brokers = [decode_broker(item.value) async for item in listing.items(store, keyspace.brokers_prefix())]
+    bookies = [decode_bookie(item.value) async for item in listing.items(store, keyspace.bookies_prefix())]
+    found = [f"broker {one.broker_id}" for one in brokers if one.port_risk in risks]
+    found += [f"bookie {one.bookie_id}" for one in bookies if one.port_risk in risks]
+    if isinstance(backend := backend_of(store), RemoteStore) and await backend.is_open_metadata_server():
+        found.insert(0, "the metadata server")
+    return _named(found)
 
 
 def plain_ports(brokers: Iterable[BrokerRegistration], bookies: Iterable[BookieRegistration]) -> list[str]:
