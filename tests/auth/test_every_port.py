@@ -7,6 +7,7 @@ import ssl
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
+from dataclasses import dataclass
 from datetime import timedelta
 from itertools import count
 
@@ -29,7 +30,13 @@ from testing.pulsar import command
 pytestmark = [pytest.mark.skipif(os.geteuid() != 0, reason="a network of its own needs root"), pytest.mark.timeout(300)]
 
 TOPIC = "salaries"
-PATHS = ("/subjects", "/admin/v2/persistent/public/default", f"/v1/topics/public/default/{TOPIC}/messages", "/topics")
+PATHS = (
+    "/config",
+    "/schemas/ids/1",
+    "/admin/v2/persistent/public/default",
+    f"/v1/topics/public/default/{TOPIC}/messages",
+    "/topics",
+)
 HTTP2 = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\4\0\0\0\0\0"
 KAFKA_VERSIONS = bytes.fromhex("0000000a 0012 0000 00000001 0000")
 KAFKA_TOPICS = bytes.fromhex("0000000e 0003 0001 00000001 0000 ffffffff")
@@ -37,6 +44,11 @@ PULSAR_HELLO = command("hello", client_version="test", protocol_version=19)
 PULSAR_WELCOME = b"Magnetar "
 TLS_ALERT = b"\x15\x03"
 ONE_COPY = {"ensemble_size": 1, "write_quorum": 1, "ack_quorum": 1}
+
+
+@dataclass
+class Salary:
+    euros: int
 
 
 class Host(ExitStack):
@@ -124,7 +136,7 @@ def leaks(address, ca):
         f"serves {path} in plaintext" for path in (*PATHS, "/metrics") if is_success(response(address, get(path)))
     )
     yield from (f"serves {path}" for path in PATHS if is_success(response(address, get(path), tls)))
-    for request in (get("/metrics"), KAFKA_TOPICS, PULSAR_HELLO):
+    for request in (get("/metrics"), get("/subjects"), KAFKA_TOPICS, PULSAR_HELLO):
         answer = response(address, request, tls)
         if TOPIC.encode() in answer or (request is PULSAR_HELLO and PULSAR_WELCOME in answer):
             yield f"answers {request}"
@@ -171,8 +183,8 @@ def test_a_secured_cluster_admits_no_stranger_on_any_port_or_to_any_file(host, t
     ):
         ready(process)
     with connect(broker["internal_listen"], ca=ca, certificate=operator) as client:
-        with client.producer(TOPIC) as producer:
-            producer.send(b"secret")
+        with client.producer(TOPIC, schema=Salary) as producer:
+            producer.send(Salary(1))
         (tmp_path / "token").write_text(client.admin.access.tokens.create("console", expires=timedelta(1)).secret)
         client.admin.access.grant("token:console", "*/*/*", "view")
         for mode in ("off", "observe"):
@@ -199,8 +211,8 @@ def test_a_standalone_server_is_open_only_on_request_and_otherwise_secured(host,
     assert "`magnetar standalone --secure " in refusal
     assert "`magnetar standalone --insecure " in refusal
     server = host.serve(*options, "--insecure")
-    with connect(f"{host.address}:7650") as client, client.producer(TOPIC) as producer:
-        producer.send(b"secret")
+    with connect(f"{host.address}:7650") as client, client.producer(TOPIC, schema=Salary) as producer:
+        producer.send(Salary(1))
     ca = write_certificate(tmp_path / "unused", new_authority("test", days=1)) / "ca.crt"
     for port in host.ports():
         assert any(leaks((host.address, port), ca)), f"the test would not notice that port {port} is open"

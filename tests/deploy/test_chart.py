@@ -18,6 +18,7 @@ from docs.manual import ROOT, blocks_of
 
 from magnetar.gateway.settings import HTTP_PORT
 from magnetar.node.lifecycle import STOP_S
+from magnetar.node.open_ports import open_ports
 from magnetar.node.settings_loading import load_settings
 from magnetar.roles.process import SETTINGS
 from magnetar.rpc.address import split_address
@@ -287,8 +288,8 @@ def test_the_rules_and_the_dashboard_are_those_of_the_repository() -> None:
     assert yaml.safe_load(next(iter(of_kind("production", "ConfigMap").values()))["data"]["magnetar.json"])["title"]
 
 
-def refusal(*values: str) -> str:
-    command = [str(HELM), "template", "magnetar", str(CHART), *(word for value in values for word in ("--set", value))]
+def refusal(*values: str, options: tuple[str, ...] = ("--set", "security.insecure=true")) -> str:
+    command = [str(HELM), "template", "magnetar", str(CHART), *options, *(f"--set={value}" for value in values)]
     result = subprocess.run(command, capture_output=True, text=True)
     assert result.returncode
     return result.stderr
@@ -303,6 +304,26 @@ def test_values_that_cannot_work_are_refused() -> None:
     assert "needs security.issuer" in refusal("image.repository=r/m", "outside.host=mq.example.com")
     assert "outside/host" in refusal("image.repository=r/m", "security.issuer=ca,outside.host=203.0.113.5")
     assert "needs security.issuer" in refusal("image.repository=r/m", "console.url=https://console.example.com")
+
+
+def test_the_chart_needs_an_issuer_or_the_opt_out_and_proposes_no_switch_of_an_existing_release() -> None:
+    new, existing = (refusal("image.repository=r/m", options=options) for options in ((), ("--is-upgrade",)))
+    assert ("security.issuer=" in new, "security.insecure=true" in new) == (True, True)
+    assert ("security.issuer=" in existing, "security.insecure=true" in existing) == (False, True)
+    shared = "image.repository=r/m", "security.issuer=ca", "console.url=https://console.example.com"
+    assert "console.insecure=true" in refusal(*shared, options=())
+
+
+@every_variant
+def test_exactly_the_servers_with_open_ports_opt_out(variant: str) -> None:
+    for role, _, container in workloads(variant):
+        if (arguments := container.get("args", [""]))[0] != role:
+            continue
+        if role in SETTINGS:
+            is_open = bool(open_ports(settings_of(variant, role), is_enforced=True))
+        else:
+            is_open = "--host" in arguments and "--tls" not in arguments
+        assert ("MAGNETAR_INSECURE" in environment(container, "pod")) == is_open, role
 
 
 def test_pods_trust_only_the_ca_of_their_release_and_cannot_read_its_key():
@@ -409,7 +430,10 @@ def test_only_brokers_and_the_backup_job_get_the_credentials_of_the_bucket() -> 
 
 
 def manifests(*arguments, chart=CHART):
-    found = yaml.safe_load_all(run("template", "magnetar", str(chart), "--namespace", "n", *arguments))
+    opts_out = "insecure" in (chart / "values.schema.json").read_text()  # The last release does not know these values.
+    found = yaml.safe_load_all(
+        run("template", "magnetar", str(chart), "--namespace", "n", *arguments, opts_out=opts_out)
+    )
     return {(one["kind"], one["metadata"]["name"]): one for one in found if one}
 
 
@@ -497,7 +521,8 @@ def test_a_pinned_image_of_the_last_release_is_started_as_its_own_chart_starts_i
     def starts(chart):
         return {
             name: [
-                *map(container.get, ("image", "command", "args", "env", "ports")),
+                *map(container.get, ("image", "command", "args", "ports")),
+                [one for one in container.get("env", ()) if one["name"] != "MAGNETAR_INSECURE"],  # It ignores this one.
                 container.get("readinessProbe", {}).get("httpGet"),
             ]
             for name, one in manifests(*VARIANTS[variant], "--set", "image.tag=0.6.0", chart=chart).items()

@@ -214,7 +214,7 @@ def test_a_pipeline_of_a_secure_cluster_gets_only_the_ca_and_its_token() -> None
     ],
 )
 def test_values_that_cannot_work_are_refused(values: str, words: str) -> None:
-    command = [HELM, "template", "magnetar", CHART, "--set", f"image.repository=r/m,{values}"]
+    command = [HELM, "template", "magnetar", CHART, "--set", f"image.repository=r/m,security.insecure=true,{values}"]
     result = subprocess.run(command, capture_output=True, text=True)
     assert result.returncode
     assert words in result.stderr

@@ -97,8 +97,13 @@ def environment(container: dict[str, Any], pod: str, node: str = "") -> dict[str
     return found
 
 
-def run(*arguments: str) -> str:
-    command = [str(HELM), *arguments, "--set", "image.repository=r/m"]
+def run(*arguments: str, opts_out: bool = True) -> str:
+    """Runs Helm. With `opts_out`, values that lack TLS get the confirmation that the chart demands."""
+    command, text = [str(HELM), *arguments, "--set", "image.repository=r/m"], " ".join(arguments)
+    if opts_out and "security.issuer=" not in text and "values-production" not in text:
+        command += ["--set", "security.insecure=true"]
+    if opts_out and "console.url=" in text:
+        command += ["--set", "console.insecure=true"]
     return subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout
 
 

@@ -1,4 +1,5 @@
 # A small cluster on one node, in 2 GiB of memory. The metadata is not replicated.
+# Also set security.issuer or security.insecure.
 dnsDelaySeconds: 0
 metadata:
   kind: single

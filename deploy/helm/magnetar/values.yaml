@@ -78,10 +78,11 @@ spread: preferred
 
 security:
   # The name of a cert-manager issuer in this namespace, which signs a CA for this release. If it is set, all
-  # connections use TLS, and a new cluster admits only clients with a token. If it is empty, connections are plaintext
-  # and only network policies protect them.
+  # connections use TLS, and a new cluster admits only clients with a token. Either it or `insecure` is required.
   issuer: ""
   issuerKind: Issuer
+  # If true, servers start without TLS and logins. Without an issuer, only network policies then protect the messages.
+  insecure: false
   # A secret whose key ca.crt has the CAs of clients that log in with certificates. They must be independent of this
   # release's CA. Python clients then connect to port 7770, which outside.host does not expose. Requires `issuer`.
   clientCaSecret: ""
@@ -112,6 +113,8 @@ console:
   # The console's address behind an Ingress, such as https://console.example.com. Each user logs in with a token, which
   # requires security.issuer. If empty, the console is reachable only through `kubectl port-forward`.
   url: ""
+  # Required with `url`. It confirms that the Ingress controller may forward tokens to the console's pod in plaintext.
+  insecure: false
   # The secret that has the console's own token, under the key `token`.
   tokenSecret: magnetar-console
   # tlsSecret names the secret with the Ingress certificate. If empty, the controller's default certificate is used.

@@ -28,7 +28,16 @@ from magnetar.repair.workers import RepairWorkers
 from magnetar.roles.connections import RackTraffic, bookie_directory
 from magnetar.roles.own_certificate import own_certificate
 from magnetar.roles.private_files import keep_private
-from magnetar.roles.process import Ready, RoleError, check_open_ports, join, replacement_of, run_role, start_http, wait_for_cluster
+from magnetar.roles.process import (
+    Ready,
+    RoleError,
+    check_open_ports,
+    join,
+    replacement_of,
+    run_role,
+    start_http,
+    wait_for_cluster,
+)
 from magnetar.roles.segment_lifetimes import segment_lifetimes
 from magnetar.roles.waiting_bookie import Waiting, wait_for_rebuild
 

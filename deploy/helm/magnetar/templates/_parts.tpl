@@ -185,6 +185,17 @@ affinity:
   valueFrom: {fieldRef: {fieldPath: metadata.name}}
 {{- end }}
 
+{{/* The variable that lets a server start without TLS and logins. Unlike a setting, it also suits an image of 0.6.0. */}}
+{{- define "magnetar.insecure" -}}
+{{- if .Values.security.insecure }}
+- {name: MAGNETAR_INSECURE, value: "true"}
+{{- else if and (not .Values.security.issuer) .Release.IsUpgrade }}
+{{- fail "this release has no TLS and no logins, which an upgrade does not change: confirm that with --set security.insecure=true" }}
+{{- else if not .Values.security.issuer }}
+{{- fail "every pod that reaches the brokers could read and delete messages: turn on TLS and tokens with --set security.issuer=NAME (see docs/operations/kubernetes.md), or do without them with --set security.insecure=true" }}
+{{- end }}
+{{- end }}
+
 {{/* Renders a role's settings as environment variables, sorted by name. */}}
 {{- define "magnetar.settings" -}}
 {{- $role := .role }}

@@ -85,6 +85,7 @@ spec:
             {{- else }}
             {{- $_ := set $settings "listen" "0.0.0.0:7660" }}
             {{- end }}
+            {{- with include "magnetar.insecure" . }}{{ trim . | nindent 12 }}{{ end }}
             {{- include "magnetar.settings" (dict "role" "bookie" "settings" (merge (deepCopy .Values.bookies.settings) $settings)) | nindent 12 }}
           ports:
             - {name: bookie, containerPort: {{ $port }}}

@@ -145,6 +145,7 @@ spec:
             {{- $_ := set $settings "jwt_keys_ca_file" "/etc/magnetar/kubernetes/ca.crt" }}
             {{- $_ := set $settings "jwt_keys_token_file" "/etc/magnetar/kubernetes/token" }}
             {{- end }}
+            {{- with include "magnetar.insecure" . }}{{ trim . | nindent 12 }}{{ end }}
             {{- include "magnetar.settings" (dict "role" "broker" "settings" (merge (deepCopy .Values.brokers.settings) $settings)) | nindent 12 }}
           ports:
             {{- if $secure }}

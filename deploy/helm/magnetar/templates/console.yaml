@@ -5,6 +5,9 @@
 {{- if and $url (not .Values.security.issuer) }}
 {{- fail "console.url needs security.issuer: people log in with tokens, which the cluster has to check" }}
 {{- end }}
+{{- if and $url (not .Values.console.insecure) }}
+{{- fail "the Ingress controller forwards the users' tokens to the console in plaintext: if you trust the network of the pods, confirm that with --set console.insecure=true" }}
+{{- end }}
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -57,6 +60,7 @@ spec:
             {{- if $url }}
             # The Ingress controller may be any pod.
             - {name: FORWARDED_ALLOW_IPS, value: "*"}
+            - {name: MAGNETAR_INSECURE, value: "true"}
             {{- end }}
           readinessProbe:
             exec:

@@ -55,6 +55,10 @@ spec:
             - --allow-origin
             - {{ . | quote }}
             {{- end }}
+          {{- with include "magnetar.insecure" . }}
+          env:
+            {{- trim . | nindent 12 }}
+          {{- end }}
           ports:
             - {name: http, containerPort: 7630}
             - {name: grpc, containerPort: 7631}

@@ -128,6 +128,7 @@ spec:
             {{- $_ := set $settings "listen" "0.0.0.0:2379" }}
             {{- $_ := set $settings "advertised_address" (printf "%s:2379" $host) }}
             {{- end }}
+            {{- with include "magnetar.insecure" . }}{{ trim . | nindent 12 }}{{ end }}
             {{- include "magnetar.settings" (dict "role" "metadata" "settings" $settings) | nindent 12 }}
           ports:
             - {name: client, containerPort: {{ ternary 2381 2379 $secure }}}
