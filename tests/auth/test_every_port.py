@@ -15,7 +15,7 @@ import pytest
 from cluster.harness import MAGNETAR, Process, until
 from cluster.network import Network
 
-from magnetar.client import MagnetarError, OrderRefused
+from magnetar.client import MagnetarError, OperationRefused
 from magnetar.client.sync import connect
 from magnetar.metadata.backends.sqlite import SqliteStore
 from magnetar.metadata.cluster.instance import cluster_instance
@@ -188,7 +188,7 @@ def test_a_secured_cluster_admits_no_stranger_on_any_port_or_to_any_file(host, t
         (tmp_path / "token").write_text(client.admin.access.tokens.create("console", expires=timedelta(1)).secret)
         client.admin.access.grant("token:console", "*/*/*", "view")
         for mode in ("off", "observe"):
-            with pytest.raises(OrderRefused, match=r"without a login.*--insecure"):
+            with pytest.raises(OperationRefused, match=r"without a login.*--insecure"):
                 client.admin.access.mode(mode)
     outside = "--host", at, "--server", broker["tls_listen"], "--ca", ca
     http, grpc, web = next(numbers), next(numbers), next(numbers)
@@ -262,7 +262,7 @@ def test_an_open_cluster_is_upgraded_but_raises_its_level_only_when_all_servers_
         ("bookie", "broker b, bookie b"),
         ("broker", "broker b"),
     ):
-        with connect(f"{at}:7650") as client, pytest.raises(OrderRefused, match=f"can use {named} without TLS"):
+        with connect(f"{at}:7650") as client, pytest.raises(OperationRefused, match=f"can use {named} without TLS"):
             client.admin.cluster.raise_level()
         assert servers[role].terminate() == 0
         servers[role] = host.serve(role, variables=["MAGNETAR_INSECURE=true"], **settings[role])

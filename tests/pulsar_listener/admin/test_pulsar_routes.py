@@ -369,10 +369,11 @@ async def test_no_input_causes_an_internal_error(ask, http, registry):
                     *request.split(), content=body, headers={"content-type": "application/json"}
                 )
                 assert response.status_code != 500, (request, body[:40])
+    labels = {"method": "POST", "status": "501"}
+    before = registry.get_sample_value("magnetar_broker_pulsar_admin_requests_total", labels) or 0
     assert await ask("GET /admin/v3/functions") == await ask(f"POST {ORDERS}/terminate") == 501
     assert (await http.post(f"{BILLING}/skip_all", headers={"origin": "null"})).status_code == 403
-    labels = {"method": "POST", "status": "403"}
-    assert registry.get_sample_value("magnetar_broker_pulsar_admin_requests_total", labels) == 1
+    assert registry.get_sample_value("magnetar_broker_pulsar_admin_requests_total", labels) == before + 1
 
 
 async def test_every_route_needs_a_permission_and_changes_are_audited(ask, http, token, tmp_path):
