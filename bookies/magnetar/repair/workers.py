@@ -17,6 +17,7 @@ from magnetar.ledger.pacing.pacer import Pacer
 from magnetar.ledger.placement.promises import ReadPromises, no_promises
 from magnetar.ledger.priority import Priority
 from magnetar.ledger.transport.bookie_rpc import BookieRpc, Bookies
+from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.records import BookieRegistration
 from magnetar.metadata.store import Compare, MetadataStore
@@ -25,6 +26,7 @@ from magnetar.repair.balancing.balancer_task import Lifetimes, balance
 from magnetar.repair.displaced_copies import DisplacedCopies
 from magnetar.repair.metrics import RepairMetrics
 from magnetar.repair.reachability import Reachability
+from magnetar.repair.rebalance.open_segments import measure_open_segments
 from magnetar.repair.rebalance.operations_task import OperationsTask
 from magnetar.repair.replicator import Replicator
 from magnetar.repair.scrub import Scrubber, StoredPosition
@@ -109,7 +111,8 @@ class RepairWorkers:
         operations = OperationsTask(store, keyspace, metrics, now_us=now_us)
         duties: list[Callable[[Compare], Coroutine[Any, Any, None]]] = [operations.run]
         if lifetimes is not None:
-            duties.append(partial(balance, store, keyspace, metrics, lifetimes, promises, now_us, self.tasks))
+            measure = partial(measure_open_segments, ClusterRecords(store, keyspace), bookies)
+            duties.append(partial(balance, store, keyspace, metrics, lifetimes, measure, promises, now_us, self.tasks))
         self.audit_task = AuditTask(
             bookie_id, store, keyspace, metrics, now_us=now_us, duties=duties, promises=promises, last_seen=last_seen
         )

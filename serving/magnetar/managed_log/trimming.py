@@ -55,7 +55,7 @@ from magnetar.managed_log.segments.retention import (
     look_again_us,
 )
 from magnetar.metadata.cluster.shards import ShardChange
-from magnetar.metadata.model.records import Archive, LedgerRecord, Segment, ShardRecord, ShardState
+from magnetar.metadata.model.records import Archive, BookieState, LedgerRecord, Segment, ShardRecord, ShardState
 from magnetar.metadata.store import MetadataError, MetadataUnavailable
 from magnetar.runtime.shielding import shield
 from magnetar.wire.batch import may_have_tombstones
@@ -202,6 +202,9 @@ class Trimmer:
         shard = self._shard
         if self._appender.open_bytes >= shard.settings.trim_open_bytes or shard.client.lacks_space(shard.placement):
             self.end_acknowledged()
+        has_room = any(one.state is BookieState.WRITABLE for one in shard.client.bookies.registered())
+        if has_room and self._appender.open_bytes and shard.client.lacks_space(shard.placement):
+            self._end_unwritten()  # Balancing can make the full bookies writable again, but moves only closed segments.
 
     def end_acknowledged(self) -> bool:
         """Ends the open segment if it is fully acknowledged, so that a trim can delete it. Returns whether it did.
@@ -214,6 +217,11 @@ class Trimmer:
         floor = self._cursors.table.safe_floor()
         if floor is None or floor < appender.end_offset or not appender.open_bytes:
             return False
+        return self._end_unwritten()
+
+    def _end_unwritten(self) -> bool:
+        """Ends the open segment if it is idle, or blocked by read-only bookies. Returns whether it did."""
+        appender = self._appender
         if appender.is_idle:
             appender.end_segment()
             return True

@@ -5,6 +5,7 @@ from collections.abc import Callable
 from magnetar.broker.broker import Broker
 from magnetar.placement.cluster_view import preferred_broker
 from magnetar.v1 import admin_pb2 as pb
+from magnetar.v1 import metadata_pb2, rebalance_pb2
 from testing.broker_world import Calls, Cluster, ProduceClient, batch, eventually
 
 SIZE = 10_000
@@ -40,3 +41,20 @@ async def test_a_broker_reports_to_itself_without_its_announced_address(
     await calls.admin("ListBookies", pb.ListBookiesRequest(), pb.ListBookiesResponse)
     health = await calls.admin("ClusterHealth", pb.ClusterHealthRequest(), pb.ClusterHealthResponse)
     assert list(health.notices) == []
+
+
+async def test_a_plan_shows_the_skew_of_open_segments(cluster, connect):
+    calls = connect(await cluster.start_broker())
+    [shard] = (await calls.create_topic(shards=1)).shards
+    async with ProduceClient(calls) as client:
+        await client.open(shard.shard_id)
+        await client.publish(batch(0, size=SIZE))
+        await client.responses(1)
+    await cluster.start_bookie("empty")
+
+    plan = await calls.admin(
+        "PlanRebalance",
+        rebalance_pb2.PlanRebalanceRequest(goal=metadata_pb2.GOAL_BYTES),
+        rebalance_pb2.PlanRebalanceResponse,
+    )
+    assert (plan.skew_before, plan.skew_after) == (1.0, 1.0)

@@ -59,14 +59,19 @@ class World:
     def __init__(self, store: MetadataStore) -> None:
         self.store, self.now_s, self.registry = store, 0.0, CollectorRegistry()
         self.lifetimes: dict[int, int] = {}
-        self.promises = Promises()
+        self.promises, self.open_segments = Promises(), []
         self.during_check: Callable[[], Awaitable[object]] | None = None
         self.requests = RebalanceRequests(store, KEYS, now_us=self.now_us, rng=random.Random(1))
         self.elect()
 
     def elect(self) -> None:
         metrics, leader = RepairMetrics.of(self.registry), absent(KEYS.election("successor"))
-        self.balancer = Balancer(self.store, KEYS, metrics, self._lifetimes, self.now_us, leader, self._promises)
+        self.balancer = Balancer(
+            self.store, KEYS, metrics, self._lifetimes, self._open_segments, self.now_us, leader, self._promises
+        )
+
+    async def _open_segments(self):
+        return self.open_segments
 
     async def _promises(self) -> Promises:
         return self.promises
@@ -364,3 +369,16 @@ async def test_a_round_stops_adding_copies_when_the_policy_is_lowered_again(worl
     world.promises = Promises({1: Replicas(1, 1, 1)})
     await world.after(1)
     assert (await world.requests.current()).operation.state is OperationState.CANCELLED
+
+
+async def test_a_disk_that_open_segments_fill_gives_up_its_closed_ones(world):
+    for n in range(1, LEDGERS + 1):
+        record = ledger(n, "ab"[n % 2], length=DISK // 100, created_us=n * HOUR_US)
+        await world.write(Put(KEYS.ledger(n), codec.encode_ledger(record)))
+    for name, used in (("a", 0.85), ("b", 0.2)):
+        one = replace(bookie(name, free=int(DISK * (1 - used))), disk_stored_bytes=int(DISK * used))
+        await world.write(Put(KEYS.bookie(name), codec.encode_bookie(one)))
+    world.open_segments = [ledger(100, "a", length=int(0.65 * DISK))]
+
+    assert await world.after() == "MOVING: the disk of a is 85% full"
+    assert {move.source for move in await world.finish()} == {"a"}

@@ -187,6 +187,34 @@ def test_open_segments_count_as_load_and_are_named() -> None:
     assert found.notes[0].startswith("38% of the data is in open segments")
 
 
+def test_the_skew_counts_open_segments_although_they_cannot_move():
+    found = plan(snapshot(bookies_abcd(), []).with_open(ledger(n, "abc", length=100) for n in range(4)))
+
+    assert [(share.after, share.even) for share in found.shares] == [(400, 300)] * 3 + [(0, 300)]
+    assert (found.skew_before, found.skew_after, found.moves) == (1.0, 1.0, ())
+    assert found.notes[0].startswith("100% of the data is in open segments")
+
+
+def test_open_segments_keep_their_racks_in_the_even_shares():
+    start = snapshot(bookies_abcd(a="x", b="y", c="z", d="z"), [])
+    found = plan(start.with_open(ledger(n, "abc", length=100) for n in range(4)))
+
+    assert [share.even for share in found.shares] == [400, 400, 200, 200]
+
+
+def test_a_bookie_that_has_only_the_last_fragments_gets_the_copies_that_it_replaced():
+    ledgers = [ledger(n, "abc", "abc".replace("abc"[n % 3], "d"), length=1000) for n in range(30)]
+    ledgers = [replace(one, fragments=(one.fragments[0], replace(one.fragments[1], first_entry=9))) for one in ledgers]
+    start = snapshot(bookies_abcd(), ledgers)
+    found = plan(start)
+
+    assert found.skew_before > 0.8
+    assert found.skew_after < 0.05
+    assert objections(start, found.moves, REVISION) == []
+    held = sum((Counter(one.bytes_held()) for one in after(start, found.moves).ledgers), Counter())
+    assert held == {share.bookie_id: share.after for share in found.shares}
+
+
 def test_pending_copies_use_up_the_room_of_their_target() -> None:
     bookies = [bookie("a"), bookie("b", disk=1000)]
     start = snapshot(bookies, [ledger(1, "a", length=500), ledger(2, "a", length=500)])

@@ -12,7 +12,7 @@ seconds, the balancer does the following:
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 
@@ -31,6 +31,7 @@ from magnetar.metadata.model.records import (
     CopyMove,
     CopyOperation,
     Goal,
+    LedgerRecord,
     MoveState,
     OperationState,
 )
@@ -67,6 +68,8 @@ STALLED_LEDGERS_MAX = 1000
 
 Lifetimes = Callable[[], Awaitable[Mapping[int, int]]]
 """Returns for how many microseconds each shard keeps its segments on bookies, if its policy limits that."""
+OpenSegments = Callable[[], Awaitable[Sequence[LedgerRecord]]]
+"""Returns the open segments as if they were closed."""
 
 log = structlog.get_logger("magnetar.repair")
 
@@ -76,13 +79,14 @@ async def balance(
     keyspace: Keyspace,
     metrics: RepairMetrics,
     lifetimes: Lifetimes,
+    open_segments: OpenSegments,
     promises: ReadPromises,
     now_us: Callable[[], int],
     tasks: Supervisor,
     leader: Compare,
 ) -> None:
     """Runs the balancer until cancelled. `leader` is a condition that holds while this process is elected."""
-    balancer = Balancer(store, keyspace, metrics, lifetimes, now_us, leader, promises)
+    balancer = Balancer(store, keyspace, metrics, lifetimes, open_segments, now_us, leader, promises)
     try:
         while True:
             await asyncio.sleep(PASS_S)
@@ -119,6 +123,7 @@ class Balancer:
         keyspace: Keyspace,
         metrics: RepairMetrics,
         lifetimes: Lifetimes,
+        open_segments: OpenSegments,
         now_us: Callable[[], int],
         leader: Compare,
         promises: ReadPromises = no_promises,
@@ -131,6 +136,7 @@ class Balancer:
         self._records = OperationRecords(store, keyspace)
         self._metrics = metrics
         self._lifetimes = lifetimes
+        self._open_segments = open_segments
         self._now_us = now_us
         self._leader = leader
         self._now_s = 0.0
@@ -320,6 +326,7 @@ class Balancer:
                 await self._has_new_bookie(seen),
             )
             snapshot = replace(await self._records.snapshot(), promises=await self._read_promises())
+            snapshot = snapshot.with_open(await self._open_segments())
             found = await compute(partial(plan_round, given=given), snapshot, can_wait=True)
         except (ComputationFailed, DamagedRecord) as error:
             self._become(BalancingState.BLOCKED, str(error))

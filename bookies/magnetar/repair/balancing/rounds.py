@@ -95,7 +95,7 @@ def plan_round(snapshot: LedgerSnapshot, given: RoundInput) -> Round:
     expiry = Expiry(given.now_us, given.lifetimes_us, horizons)
     whole = Draft(snapshot, Goal.BYTES, lambda _: True, adds_copies=False)
     is_even = not _trigger(whole, given)
-    found = Round("the bookies are even", whole.skew_before, history, is_even=is_even)
+    found = Round("the bookies are even", whole.movable_skew, history, is_even=is_even)
     rotated_bytes = 0 if is_even else _rotated_bytes(snapshot, given)
     is_due = bool(_trigger(whole, given, rotated_bytes))
     if not is_even and not is_due:
@@ -112,6 +112,7 @@ def plan_round(snapshot: LedgerSnapshot, given: RoundInput) -> Round:
         return adding
     if is_due:
         lasting = replace(snapshot, ledgers=filter(expiry.is_lasting, snapshot.ledgers))
+        lasting = lasting.with_open(filter(expiry.is_lasting, snapshot.open_segments))
         free_share = _free_share(snapshot)
         draft = Draft(lasting, Goal.BYTES, _except(given.pinned, given.stalled), given.max_bytes, (), free_share)
         if (reason := _trigger(draft, given, rotated_bytes)) and (moves := draft.finish().moves):
@@ -149,7 +150,7 @@ def _rotated_bytes(snapshot: LedgerSnapshot, given: RoundInput) -> int:
     """Returns the difference between bookies that the brokers are expected to even out."""
     if given.continues or given.has_new_bookie or not any(bookie.is_written for bookie in snapshot.bookies.values()):
         return 0
-    received = Counter[str]()
+    received = Counter(snapshot.open_bytes)
     for record in snapshot.ledgers:
         if record.created_us > given.now_us - ROTATION_US:
             received.update(record.bytes_held())
@@ -177,8 +178,11 @@ def _trigger(draft: Draft, given: RoundInput, rotated_bytes: int = 0) -> str:
 def _with_excess(draft: Draft, names: Collection[str]) -> list[str]:
     """Returns those of the bookies that can give up a useful amount of data."""
     least = draft.largest_bytes
-    nodes = (node for node in draft.layout.nodes if node.name in names)
-    return [n.name for n in nodes if n.load - n.even >= max(1, min(n.load, max(least, OTHER_SHARE_MIN * n.weight)))]
+    return [
+        node.name
+        for node, even in zip(draft.layout.nodes, draft.even, strict=True)
+        if node.name in names and node.load - even >= max(1, min(node.load, max(least, OTHER_SHARE_MIN * node.weight)))
+    ]
 
 
 def _relief(snapshot: LedgerSnapshot, given: RoundInput, expiry: Expiry, names: list[str]) -> tuple[CopyMove, ...]:

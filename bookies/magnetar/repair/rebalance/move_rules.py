@@ -72,8 +72,9 @@ def objection(
         return refusal
     if source == NEW_COPY:
         return _objection_to_copy(with_racks(record, racks, target), target) if is_short else _ENOUGH
+    is_apart = target in record.bookies() and not any({source, target} <= set(one.bookies) for one in record.fragments)
     if target in record.roles() and not (
-        spreads or (is_short and fragments_to_fill(with_racks(record, racks, target), source, target))
+        spreads or is_apart or (is_short and fragments_to_fill(with_racks(record, racks, target), source, target))
     ):
         return f"{target} already has a copy of it"
     if source not in record.bookies():

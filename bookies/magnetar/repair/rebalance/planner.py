@@ -4,7 +4,7 @@ Terms:
 
 - load: The bytes that a bookie stores (goal "bytes"), or its number of closed ledgers (goal "segments").
 - even share: A bookie's load in the best distribution that the rules allow. By bytes, that distribution minimises the
-  used fraction of the fullest disk, including the files of other programs.
+  used fraction of the fullest disk, including the files of other programs. Open segments count as if they could move.
 - skew: The largest difference between a load and its even share, as a fraction of that share. It is 0 if the loads are
   even, and 1 if a bookie is empty. An excess over a tiny share would give a meaningless figure, so an excess is
   compared with at least the load or the average share, whichever is smaller.
@@ -26,7 +26,7 @@ The steps are:
 2. Add the copies that ledgers lack (`additions.py`), empty the bookies that the plan drains, and spread ledgers over
    more racks and hosts (`required_moves.py`). Only these moves can make the fullest disk fuller.
 3. Compute the even shares (`shares.py`).
-4. Move towards them (`leveling.py`).
+4. Move towards them, as far as the closed segments allow (`leveling.py` and `fragment_moves.py`).
 
 Pure: a plan is a function of one metadata snapshot.
 """
@@ -42,11 +42,12 @@ from magnetar.node.wording import number_of
 from magnetar.repair import space
 from magnetar.repair.reachability import not_reached
 from magnetar.repair.rebalance.additions import LIMIT, Additions
+from magnetar.repair.rebalance.fragment_moves import join_fragments
 from magnetar.repair.rebalance.layout import Segment, members_of
 from magnetar.repair.rebalance.leveling import Leveling
 from magnetar.repair.rebalance.move_rules import after_move, objection
 from magnetar.repair.rebalance.required_moves import Spreading, evacuate
-from magnetar.repair.rebalance.shares import set_even_shares
+from magnetar.repair.rebalance.shares import ideal_shares, set_even_shares
 from magnetar.repair.rebalance.snapshot import LedgerSnapshot
 from magnetar.repair.rebalance.survey import Survey
 
@@ -122,7 +123,12 @@ def plan(
 
 
 class Draft:
-    """A plan whose required moves and even shares are known. `finish` adds the other moves."""
+    """A plan whose required moves and even shares are known. `finish` adds the other moves.
+
+    Attributes:
+        even: The even share of each bookie. The nodes of the layout have the shares that closed segments can reach.
+        movable_skew: The skew before the plan, compared with those.
+    """
 
     def __init__(
         self,
@@ -152,31 +158,24 @@ class Draft:
             evacuate(layout, may_crowd=False)  # The auditor may fill disks further than a plan does.
         self.spreading = Spreading(self._survey)
         self.spreading.run()
+        ideal = ideal_shares(layout, self._survey.open_segments)
         set_even_shares(layout)
-        self.skew_before = self._skew(self._before)
+        reachable = [node.even for node in layout.nodes]
+        self.even = ideal or reachable
+        self.skew_before, self.movable_skew = _skew(self._before, self.even), _skew(self._before, reachable)
 
     def finish(self, tolerance: float = TOLERANCE) -> Plan:
         layout = self.layout
-        if self.skew_before > tolerance:
+        if self.movable_skew > tolerance:
             Leveling(layout).run()
         moved = (move for one in list(layout.touched) for move in self._moves_of(one))
         moves = (*self.additions.moves, *self.spreading.fixed_moves, *moved)
-        skew = self._skew([node.load for node in layout.nodes])
+        if _skew([node.load for node in layout.nodes], self.even) > tolerance:
+            moves += tuple(join_fragments(self._survey, self.even))
+        skew = _skew([node.load for node in layout.nodes], self.even)
         notes = (*self._skipped_notes(), *self._adding_notes(), *self._spreading_notes())
         notes += tuple(self._limit_notes(skew > tolerance))
         return Plan(self._snapshot.revision, self._goal, moves, self._shares(moves), self.skew_before, skew, notes)
-
-    def _skew(self, loads: Sequence[int]) -> float:
-        shares = [float(node.even) for node in self.layout.nodes]
-        average = sum(shares) / max(1, sum(map(bool, shares)))
-        return max(
-            (
-                abs(load - even) / (max(even, min(load, average)) if even else load)
-                for load, even in zip(loads, shares, strict=True)
-                if even or load
-            ),
-            default=0.0,
-        )
 
     def _moves_of(self, segment: Segment) -> Iterator[CopyMove]:
         nodes, snapshot = self.layout.nodes, self._snapshot
@@ -208,10 +207,10 @@ class Draft:
         }
         return tuple(
             PlannedBookie(
-                node.name, before, node.load, float(node.even), *used[node.name],
+                node.name, before, node.load, float(even), *used[node.name],
                 bookies[node.name].rack, bookies[node.name].disk_total_bytes,
             )
-            for node, before in zip(self.layout.nodes, self._before, strict=True)
+            for node, before, even in zip(self.layout.nodes, self._before, self.even, strict=True)
         )  # fmt: skip
 
     def _skipped_notes(self) -> Iterator[str]:
@@ -300,6 +299,18 @@ class Draft:
                     "some bookies stay much fuller than others: a plan stays within --topic, never reduces a segment's "
                     "racks or hosts, and skips targets that lack disk space or already have the segment"
                 )
+
+
+def _skew(loads: Sequence[int], shares: Sequence[int]) -> float:
+    average = sum(shares) / max(1, sum(map(bool, shares)))
+    return max(
+        (
+            abs(load - even) / (max(even, min(load, average)) if even else load)
+            for load, even in zip(loads, shares, strict=True)
+            if even or load
+        ),
+        default=0.0,
+    )
 
 
 def _too_large(max_bytes: int, smallest_bytes: int) -> str:

@@ -21,6 +21,7 @@ from magnetar.metadata.model.records import (
     CopyOperation,
     Drain,
     Goal,
+    LedgerRecord,
     Move,
     Operation,
     OperationState,
@@ -101,11 +102,12 @@ class RebalanceRequests:
         shards: Collection[int] | None = None,
         drain: Collection[str] = (),
         open_bytes: Mapping[str, int] | None = None,
+        open_segments: Sequence[LedgerRecord] = (),
     ) -> Plan:
         """Returns a plan that would even out the load of the bookies, and empty those in `drain`."""
         async with self._planning:
             snapshot = replace(await self._operation_records.snapshot(), open_bytes=open_bytes or {})
-            snapshot = replace(snapshot, promises=await self._promises())
+            snapshot = replace(snapshot, open_segments=open_segments, promises=await self._promises())
             return await compute(partial(plan, goal=goal, max_bytes=max_bytes, shards=shards, drain=drain), snapshot)
 
     async def apply(

@@ -27,8 +27,8 @@ Pure: this module does no I/O.
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Hashable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 from magnetar.repair.rebalance.layout import Layout, Node, Segment, mask_of, members_of
@@ -74,6 +74,28 @@ def set_even_shares(layout: Layout) -> None:
             groups += [fuller, [bookie for bookie in group if bookie not in reached]]
         for bookie in group:
             nodes[bookie].level = level
+
+
+def ideal_shares(layout: Layout, open_segments: Sequence[Segment]) -> list[int] | None:
+    """Returns the even shares if the open segments, and each fragment on its own, could move as well.
+
+    Otherwise a cluster would look even because its data cannot move yet. Returns None if there is no such data. This
+    overwrites the results of `set_even_shares`.
+    """
+    if not layout.by_bytes or not (open_segments or any(one.pieces and not one.is_striped for one in layout.segments)):
+        return None
+    segments = [part for segment in (*layout.segments, *open_segments) for part in _fragments(segment)]
+    set_even_shares(replace(layout, segments=segments))
+    return [node.even for node in layout.nodes]
+
+
+def _fragments(segment: Segment) -> Iterator[Segment]:
+    if not segment.pieces or segment.is_striped:
+        yield segment
+        return
+    for slots, size_bytes in segment.pieces:
+        at, origin = (tuple([some[slot] for slot in slots]) for some in (segment.at, segment.origin))
+        yield replace(segment, at=at, origin=origin, sizes=(size_bytes,) * len(slots), pieces=())
 
 
 def _classes(layout: Layout) -> dict[_Rules, _Class]:

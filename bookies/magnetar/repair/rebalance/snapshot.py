@@ -4,6 +4,7 @@ Pure: this module does no I/O.
 """
 
 import pickle
+from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
@@ -52,6 +53,7 @@ class LedgerSnapshot:
         in_progress: The pending moves of busy ledgers whose target is known. Loads are computed as if these moves were
             done.
         open_bytes: What each bookie stores in open ledgers.
+        open_segments: The open segments that make up those bytes, or most of them, as if they were closed.
         promises: The replicas that the policies demand. Only needed to add copies.
         unreachable: The bookies that some brokers cannot reach, each with those brokers.
     """
@@ -65,6 +67,7 @@ class LedgerSnapshot:
     busy: Mapping[int, str] = field(default_factory=dict)
     in_progress: Mapping[int, Sequence[CopyMove]] = field(default_factory=dict)
     open_bytes: Mapping[str, int] = field(default_factory=dict)
+    open_segments: Sequence[LedgerRecord] = ()
     promises: Promises = field(default_factory=Promises)
     unreachable: Mapping[str, Sequence[str]] = field(init=False, compare=False)
     hosts: Hosts = field(init=False, compare=False)
@@ -74,6 +77,13 @@ class LedgerSnapshot:
         object.__setattr__(
             self, "hosts", hosts_of([one for name, one in self.bookies.items() if self.is_counted(name)])
         )
+
+    def with_open(self, segments: Iterable[LedgerRecord]) -> LedgerSnapshot:
+        """Returns the snapshot with exactly these open segments."""
+        segments, held = list(segments), Counter[str]()
+        for segment in segments:
+            held.update(segment.bytes_held())
+        return replace(self, open_segments=segments, open_bytes=held)
 
     def is_counted(self, bookie_id: str) -> bool:
         """Returns whether the bookie has a session and is not draining."""

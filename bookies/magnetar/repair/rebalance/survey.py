@@ -4,7 +4,7 @@ Pure: this module does no I/O.
 """
 
 from collections import Counter
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 
 from magnetar.ledger.placement.disks import disks_of
@@ -31,6 +31,7 @@ class Survey:
         incomplete: The number of ledgers that are left to repair.
         pending: The bytes that other work is going to copy to each bookie.
         irregular: The records of the movable ledgers that have different write sets, by id.
+        open_segments: The open segments that could move if they were closed.
         shortfall: The ledgers that are below their policy, whether or not they may move.
         short: The records of the movable ledgers that should get another copy, by their number of copies.
     """
@@ -67,6 +68,11 @@ class Survey:
         self._held = Counter(snapshot.open_bytes)
         for record in snapshot.ledgers:
             self._add(record, may_move)
+        self.open_segments: list[Segment] = []
+        for record in filter(may_move, snapshot.open_segments):
+            members = list(dict.fromkeys(name for fragment in record.fragments for name in fragment.bookies))
+            if self.layout.by_bytes and self.numbers.keys() >= set(members):
+                self.open_segments.append(self.segment_of(record, members, record.bytes_held()))
         self._add_disks(free_share_min)
         self._order_segments()
 
@@ -102,7 +108,9 @@ class Survey:
         elif record.copy is not None or VACANT in members or any(name not in self.numbers for name in members):
             self.incomplete += 1
         elif may_move(record):
-            self._add_segment(record, members, tuple([held.get(name, 0) for name in members]))
+            self.layout.segments.append(segment := self.segment_of(record, members, held))
+            if segment.pieces:
+                self.irregular[record.ledger_id] = record
             if self.snapshot.promises.to_add(record) is not None:
                 short = self.short.setdefault(record.write_quorum, [])
                 if len(short) < SHORT_LEDGERS_MAX:
@@ -112,18 +120,13 @@ class Survey:
         if name in self.numbers:
             self.layout.nodes[self.numbers[name]].load += sign * self.layout.unit(size_bytes)
 
-    def _add_segment(self, record: LedgerRecord, members: list[str], sizes: tuple[int, ...]) -> None:
-        at = tuple([self.numbers[name] for name in members])
+    def segment_of(self, record: LedgerRecord, members: list[str], held: Mapping[str, int]) -> Segment:
+        at, sizes = tuple([self.numbers[name] for name in members]), tuple([held.get(name, 0) for name in members])
         eligible = self.eligible(record, mask_of(at))
-        pieces: tuple[Piece, ...] = ()
-        if len(members) > record.write_quorum:
-            pieces = _pieces(record, members)
-            self.irregular[record.ledger_id] = record
+        pieces = _pieces(record, members) if len(members) > record.write_quorum else ()
         is_striped, limit = bool(pieces) and len(members) == record.ensemble_size, record.rack_members_max
         quorum = record.ack_quorum
-        self.layout.segments.append(
-            Segment(record.ledger_id, record.created_us, at, at, sizes, eligible, quorum, limit, pieces, is_striped)
-        )
+        return Segment(record.ledger_id, record.created_us, at, at, sizes, eligible, quorum, limit, pieces, is_striped)
 
     def _add_disks(self, free_share_min: float) -> None:
         bookies = self.snapshot.bookies

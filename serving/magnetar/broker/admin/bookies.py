@@ -67,7 +67,7 @@ class BookieAdmin:
 
     Args:
         replicas: The quorums that apply if no policy sets any.
-        open_bytes: Returns the bytes that each bookie stores in open ledgers, and the shards that were counted.
+        open_bytes: Returns the bytes that each bookie stores in open ledgers, and the bytes of each counted shard.
         write_rates: Returns the bytes per second that the bookies report to be writing.
     """
 
@@ -77,7 +77,7 @@ class BookieAdmin:
         keyspace: Keyspace,
         replicas: Replicas,
         now_us: Callable[[], int],
-        open_bytes: Callable[[], Awaitable[tuple[Mapping[str, int], Container[int]]]],
+        open_bytes: Callable[[], Awaitable[tuple[Mapping[str, int], Mapping[int, int]]]],
         write_rates: Callable[[], Awaitable[Mapping[str, int]]] = _no_rates,
     ) -> None:
         self._write_rates = write_rates

@@ -8,10 +8,12 @@ for the moves.
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import asdict, replace
+from heapq import nlargest
 
 from magnetar.broker.admin.bookies import BookieAdmin
 from magnetar.catalog.errors import topic_name
 from magnetar.catalog.topics import TopicCatalog
+from magnetar.ledger.transport.bookie_rpc import Bookies
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.model.codec import encode_operation
 from magnetar.metadata.model.keyspace import Keyspace
@@ -33,6 +35,7 @@ from magnetar.node.rpc import Context, invalid_argument
 from magnetar.placement.balancing.operations import ShardOperations
 from magnetar.placement.balancing.planner import ShardPlan
 from magnetar.repair.rebalance.move_rules import SKIPPED_DELETED
+from magnetar.repair.rebalance.open_segments import measure_open_segments
 from magnetar.repair.rebalance.planner import Plan
 from magnetar.repair.rebalance.requests import InvalidOperation, Ordered, RebalanceRequests, no_throttle
 from magnetar.v1 import metadata_pb2
@@ -41,6 +44,8 @@ from magnetar.v1 import rebalance_pb2 as pb
 MOVES_PAGE_MAX = 5_000
 SKIPPED_SHOWN_MAX = 20
 MARK_BYTES_MAX = 64
+OPEN_SEGMENTS_MAX = 4_000
+"""A plan looks up the bookies of this many open segments. Smaller ones count as data that can never move."""
 DRAINS_MAX = 20
 """The drains of a plan start in one transaction."""
 
@@ -52,10 +57,12 @@ class RebalanceAdmin:
         rebalances: RebalanceRequests,
         shard_operations: ShardOperations,
         bookies: BookieAdmin,
+        directory: Bookies,
         store: MetadataStore,
         keyspace: Keyspace,
     ) -> None:
         self._bookies = bookies
+        self._directory = directory
         self._store = store
         self._keyspace = keyspace
         self._records = ClusterRecords(store, keyspace)
@@ -76,10 +83,12 @@ class RebalanceAdmin:
         if drain and (request.topic or max_bytes is not None):
             raise invalid_argument("a drain moves everything off a bookie: leave out --max-bytes and --topic")
         if request.goal != metadata_pb2.GOAL_BROKERS:
-            goal, (open_bytes, _) = _goal(request.goal), await self._bookies.open_bytes()
+            goal, (open_bytes, by_shard) = _goal(request.goal), await self._bookies.open_bytes()
             warnings = (await self._check_drain(drain))[1] if drain else ()
+            largest = set(nlargest(OPEN_SEGMENTS_MAX, by_shard, key=by_shard.__getitem__))
+            segments = await measure_open_segments(self._records, self._directory, largest)
             found = await self._requests.plan(
-                goal, max_bytes=max_bytes, shards=shards, drain=drain, open_bytes=open_bytes
+                goal, max_bytes=max_bytes, shards=shards, drain=drain, open_bytes=open_bytes, open_segments=segments
             )
             return _plan(replace(found, notes=(*warnings, *found.notes)), drain)
         if max_bytes is not None:

@@ -164,7 +164,7 @@ def admin_parts(
         LevelAdmin(store, keyspace, broker.features, lambda: not broker.is_cut_off),
         TrafficAdmin(reports, own_loads, broker.lag_task.unattended),
         OverviewAdmin(settings, records, keyspace, reports, open_ledgers, groups, own_loads),
-        RebalanceAdmin(topics, rebalances, shard_operations, bookie_admin, store, keyspace),
+        RebalanceAdmin(topics, rebalances, shard_operations, bookie_admin, bookies, store, keyspace),
         HealthAdmin(
             store,
             keyspace,

@@ -47,9 +47,9 @@ class OpenLedgers:
                 await asyncio.sleep(0)
         return pb.ReportOpenLedgersResponse(bytes=held, shard_bytes=shard_bytes)
 
-    async def bytes_held(self) -> tuple[Counter[str], set[int]]:
-        """Returns the bytes that each bookie stores in open ledgers, and the shards whose owners have reported them."""
-        held, shards = Counter[str](), set[int]()
+    async def bytes_held(self) -> tuple[Counter[str], dict[int, int]]:
+        """Returns the bytes that each bookie stores in open ledgers, and those of each shard that was reported."""
+        held, shards = Counter[str](), dict[int, int]()
         request = pb.ReportOpenLedgersRequest(by_shard=True)
         reports = await self._reports.collect("ReportOpenLedgers", request, lambda: self._report(by_shard=True))
         for broker, report in reports.items():
