@@ -15,6 +15,7 @@ A batch is copied several times on its way to the bookies, so its sender waits f
 """
 
 import asyncio
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
@@ -56,11 +57,25 @@ class Turn:
 
 
 class Turns:
-    """Follows the rules in the module docstring."""
+    """Follows the rules in the module docstring.
 
-    def __init__(self) -> None:
+    Args:
+        times_arrival: Whether rules 5 and 6 apply. If not, the caller must end the turns of slow senders.
+
+    Attributes:
+        used_bytes: The size of the granted turns that are not slow.
+    """
+
+    def __init__(
+        self, turns_max: float = TURNS_MAX, size_bytes_max: int = TURN_BYTES_MAX, *, times_arrival: bool = True
+    ) -> None:
+        self.used_bytes = 0
+        self._turns_max, self._size_bytes_max, self._times_arrival = turns_max, size_bytes_max, times_arrival
+        self._holders = Counter[str]()
+        """The number of each principal's granted turns that are not slow."""
         self.waiting: dict[Turn, None] = {}
-        self.granted: dict[Turn, asyncio.TimerHandle] = {}
+        self.granted: dict[Turn, asyncio.TimerHandle | None] = {}
+        """The granted turns, each with its timer while its batch is awaited."""
         self._queues: dict[str, dict[Turn, None]] = {}
         """The waiting turns of each principal. The principals are in the order of the rotation."""
         self._slow: set[Turn] = set()
@@ -77,19 +92,35 @@ class Turns:
 
     def arrived(self, turn: Turn) -> None:
         """Records that the broker has the batch of a granted turn."""
-        self.granted[turn].cancel()
-        self._slow.discard(turn)
+        if (timer := self.granted[turn]) is not None:
+            timer.cancel()
+        self.granted[turn] = None
+        if turn in self._slow:
+            self._slow.remove(turn)
+            self._count(turn, 1)
+
+    def seize(self, turn: Turn) -> None:
+        """Grants a turn regardless of the limits, because its bytes are in memory already."""
+        self.granted[turn] = None
+        self._count(turn, 1)
 
     def end(self, turn: Turn) -> None:
         """Ends a turn or withdraws its request. A second call does nothing."""
         if turn in self.waiting:
             self._dequeue(turn)
-        self._slow.discard(turn)
-        if (timer := self.granted.pop(turn, None)) is not None:
-            timer.cancel()
+        if turn in self.granted:
+            self.arrived(turn)
+            del self.granted[turn]
+            self._count(turn, -1)
             turn.settle(0)
             self._has_advanced = True
         self._grant()
+
+    def _count(self, turn: Turn, sign: int) -> None:
+        self.used_bytes += sign * turn.size_bytes
+        self._holders[turn.principal] += sign
+        if not self._holders[turn.principal]:
+            del self._holders[turn.principal]
 
     def _dequeue(self, turn: Turn) -> None:
         del self.waiting[turn], self._queues[turn.principal][turn]
@@ -102,21 +133,21 @@ class Turns:
             self._queues[turn.principal] = self._queues.pop(turn.principal)
             self._dequeue(turn)
             turn.payment.pay(loop.time())
-            self._check_later(turn, 0.0)
+            self.seize(turn)
+            if self._times_arrival:
+                self._check_later(turn, 0.0)
             turn.on_granted()
         if self.waiting and self._report is None:
             self._report = loop.call_later(REPORT_S, self._report_waiting)
 
     def _next(self, now_s: float) -> Turn | None:
-        counted = [one for one in self.granted if one not in self._slow]
-        used_bytes, holders = sum(one.size_bytes for one in counted), {one.principal for one in counted}
+        counted, holders = len(self.granted) - len(self._slow), self._holders
         for principal, queue in self._queues.items():
             if (turn := next((one for one in queue if not self._withholds(one, now_s)), None)) is None:
                 continue
             factor = 1 if principal in holders else 2
-            if not counted or (
-                len(counted) < factor * TURNS_MAX and used_bytes + turn.size_bytes <= factor * TURN_BYTES_MAX
-            ):
+            fits = self.used_bytes + turn.size_bytes <= factor * self._size_bytes_max
+            if not counted or (fits and counted < factor * self._turns_max):
                 return turn
             if principal not in holders:
                 break
@@ -135,7 +166,7 @@ class Turns:
 
     def _report_waiting(self) -> None:
         now_s = asyncio.get_running_loop().time()
-        is_moving = self._has_advanced or any(not timer.cancelled() for timer in self.granted.values())
+        is_moving = self._has_advanced or any(self.granted.values())
         self._report, self._has_advanced = None, False
         for turn in list(self.waiting):
             if is_moving or turn.payment.wait_s(now_s):
@@ -152,6 +183,9 @@ class Turns:
             self.end(turn)
             return
         self._check_later(turn, age_s)
+        if turn in self._slow:
+            return
         if len(self._slow) < SLOW_TOTAL_MAX and sum(one.principal == turn.principal for one in self._slow) < SLOW_MAX:
             self._slow.add(turn)
+            self._count(turn, -1)
             self._grant()

@@ -78,7 +78,7 @@ async def test_a_large_request_waits_until_another_one_is_handled() -> None:
 
 async def test_small_requests_go_on_without_memory() -> None:
     memory = RequestMemory(1)
-    memory.prompt.take("", 1)
+    new_request_queue(memory)[0].received(frame(LARGE))
     request_queue, sender = new_request_queue(memory)
     request_queue.received(frame(1_000) * 3)
     assert (len(request_queue.waiting), sender.reading) == (3, True)
@@ -184,7 +184,7 @@ async def test_a_host_that_announces_large_requests_does_not_hold_up_another_hos
         request_queue.received(frame(5 * LARGE)[:100])
     other, sender = new_request_queue(memory, "other")
     other.received(frame(LARGE)[:100])
-    assert ([one.reading for _, one in greedy].count(True), sender.reading) == (2, True)
+    assert ([one.reading for _, one in greedy].count(True), sender.reading) == (1, True)
     for number in range(100):
         greedy.append(new_request_queue(memory, f"host{number}"))
         greedy[-1][0].received(frame(LARGE)[:100])

@@ -4,8 +4,8 @@ There are two budgets: `prompt` for requests that make normal progress, and a se
 
 1. A request reserves its full size from the `prompt` budget before it is read, so every request that has started to
    arrive can be completed. While the budget is exhausted, new requests wait. The exception is a request from a host
-   that holds less than an equal share of the budget. Without this exception, one host could block all other hosts by
-   announcing large requests.
+   that holds none of the budget (`broker_api/turns.py`). Without this exception, one host could block all other hosts
+   by announcing large requests.
 2. A request that has not fully arrived after PROMPT_S releases its reservation, because a few slow clients would
    otherwise block all other clients. From then on, the bytes that have arrived count against the budget for slow
    requests.
@@ -22,8 +22,7 @@ There are two budgets: `prompt` for requests that make normal progress, and a se
    until it has been handled.
 """
 
-import asyncio
-from collections import Counter
+import math
 
 from magnetar.broker_api.network.iteration_budget import IterationBudget
 from magnetar.broker_api.network.slow_requests import SlowRequests
@@ -32,52 +31,18 @@ from magnetar.kafka.network.fair_semaphore import FairSemaphore
 from magnetar.kafka.network.response_memory import UnreadResponses
 
 PROMPT_BYTES_MAX = 64 << 20
-"""The size of the `prompt` budget. Hosts below their equal share may fill it up to twice this size."""
+"""The size of the `prompt` budget. Hosts that hold none of it may fill it up to twice this size."""
 SLOW_BYTES_MAX = 64 << 20
 PROMPT_S = 1.0
 PIPELINED_PER_ITERATION = 64
 LONG_REQUESTS_MAX = 4
 
 
-class PromptBudget:
-    """The bytes of large requests that are arriving or waiting to be handled, by client host."""
-
-    def __init__(self, size_bytes_max: int) -> None:
-        self.used_bytes = 0
-        self._size_bytes_max = size_bytes_max
-        self._hosts: Counter[str] = Counter()
-        self._released = asyncio.Event()
-
-    def admits(self, host: str, size_bytes: int) -> bool:
-        """Returns whether a request of this size from this host may be read now."""
-        if self.used_bytes < self._size_bytes_max:
-            return True
-        share_bytes = self._size_bytes_max // (len(self._hosts) + (host not in self._hosts))
-        return self._hosts[host] + size_bytes <= share_bytes and self.used_bytes < 2 * self._size_bytes_max
-
-    async def admission(self, host: str, size_bytes: int) -> None:
-        """Waits until `admits` is true."""
-        while not self.admits(host, size_bytes):
-            self._released.clear()
-            await self._released.wait()
-
-    def take(self, host: str, size_bytes: int) -> None:
-        self.used_bytes += size_bytes
-        self._hosts[host] += size_bytes
-
-    def release(self, host: str, size_bytes: int) -> None:
-        if size_bytes:
-            self.take(host, -size_bytes)
-            if not self._hosts[host]:
-                del self._hosts[host]
-            self._released.set()
-
-
 class RequestMemory(SlowRequests):
     """The budgets that all connections share."""
 
     def __init__(self, prompt_bytes_max: int = PROMPT_BYTES_MAX, slow_bytes_max: int = SLOW_BYTES_MAX) -> None:
-        self.prompt = PromptBudget(prompt_bytes_max)
+        self.prompt = Turns(math.inf, prompt_bytes_max, times_arrival=False)
         self.turns = Turns()
         self.long_requests = FairSemaphore(LONG_REQUESTS_MAX)
         self.iteration = IterationBudget(PIPELINED_PER_ITERATION)

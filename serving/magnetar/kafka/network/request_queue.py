@@ -54,18 +54,19 @@ class RequestQueue:
         self._is_slow = is_slow
         self._principal = principal
         self._loop = asyncio.get_running_loop()
-        self._taken_bytes = 0
-        """The bytes reserved for the request that is arriving, until that request is considered slow."""
+        self._arriving: Turn | None = None
+        """The reservation for the large request that is arriving, until that request is considered slow."""
         self._slow_from: asyncio.TimerHandle | None = None
         """The timer that marks the arriving request as slow. It is set while a large request is arriving."""
         self._held_bytes = 0
         """The bytes of large requests that are queued or being handled."""
+        self._kept: deque[Turn] = deque()
+        """Their reservations, unless they count as slow."""
         self._counts_as_slow = False
         self._handled_s = 0.0
         """The event loop time at which a request was last handled."""
         self._progress_check: asyncio.TimerHandle | None = None
         """While large requests are held, the timer that checks whether the connection is making progress."""
-        self._capacity: asyncio.Task[None] | None = None
         self._turns: deque[Turn] = deque()
         """The turns of the huge requests that have arrived and are not handled yet."""
         self._next_turn: Turn | None = None
@@ -84,19 +85,20 @@ class RequestQueue:
         found = self.frames.feed(data)
         if found:
             self._is_excused = True
-            self._end_arrival()
+            self._stop_timing_arrival()
             if self._next_turn is not None:
                 self._turns.append(self._next_turn)
                 self._next_turn = None
             self.waiting.extend(found)
             self.arrived.set()
-            if size_bytes := sum(map(_from_budget, found)):
+            for size_bytes in filter(None, map(_from_budget, found)):
                 self._keep(size_bytes)
+            self._release_arriving()  # Only now, or the reservation would let another request in.
         if self._deadline is None and self.frames.arrived_bytes:
             self._set_deadline()
         missing = self.frames.missing
         if self._slow_from is not None:
-            if not self._taken_bytes:
+            if self._arriving is None:
                 self._count_slow()
         elif self.frames.arrived_bytes + missing - 4 > HUGE_BYTES:
             if self._next_turn is None and not self._closed:
@@ -104,11 +106,9 @@ class RequestQueue:
                 size_bytes = self.frames.arrived_bytes + missing
                 self._next_turn = Turn(size_bytes, self._read_or_pause, lost, principal=self._principal())
                 self._memory.turns.request(self._next_turn)
-        elif missing > SMALL_BYTES and self._capacity is None and not self._closed:
-            if not self._memory.prompt.admits(self._host, missing):
-                self._capacity = asyncio.create_task(self._wait_for_capacity(missing), name="wait for memory")
-            else:
-                self._take(missing)
+        elif missing > SMALL_BYTES and self._arriving is None and not self._closed:
+            self._arriving = Turn(missing, self._begin_arrival, principal=self._host)
+            self._memory.prompt.request(self._arriving)
         self._read_or_pause()
 
     def next(self) -> Frame:
@@ -123,7 +123,8 @@ class RequestQueue:
             self._memory.turns.end(self._turns.popleft())
         if self._held_bytes:
             self._handled_s = self._loop.time()
-            self._return(_from_budget(frame))
+            if size_bytes := _from_budget(frame):
+                self._return(size_bytes, 1)
         self._read_or_pause()
 
     def pause(self) -> None:
@@ -144,15 +145,13 @@ class RequestQueue:
     def close(self) -> None:
         """Discards the queued requests and releases their memory."""
         self._closed = True
-        self._end_arrival()
-        if self._capacity is not None:
-            self._capacity.cancel()
-            self._capacity = None
+        self._release_arriving()
+        self._stop_timing_arrival()
         if self._deadline is not None:
             self._deadline.cancel()
         if self._progress_check is not None:
             self._progress_check.cancel()
-        self._return(self._held_bytes)
+        self._return(self._held_bytes, len(self._kept))
         turns, self._turns, self._next_turn = [self._next_turn, *self._turns], deque(), None
         for turn in filter(None, turns):
             self._memory.turns.end(turn)
@@ -181,7 +180,8 @@ class RequestQueue:
         if self._counts_as_slow:
             self._count_slow()
             return
-        self._memory.prompt.take(self._host, size_bytes)
+        self._kept.append(Turn(size_bytes, self._read_or_pause, principal=self._host))
+        self._memory.prompt.seize(self._kept[-1])
         if self._progress_check is None:
             self._handled_s = self._loop.time()
             self._progress_check = self._loop.call_later(PROMPT_S, self._check_progress)
@@ -191,57 +191,54 @@ class RequestQueue:
         if not self._held_bytes or self._counts_as_slow:
             return
         if self._is_slow() and self._loop.time() - self._handled_s >= PROMPT_S:
-            self._memory.prompt.release(self._host, self._held_bytes)
+            self._end_kept(len(self._kept))
             self._counts_as_slow = True
             self._count_slow()
         else:
             self._progress_check = self._loop.call_later(PROMPT_S, self._check_progress)
 
-    def _return(self, size_bytes: int) -> None:
+    def _return(self, size_bytes: int, requests: int) -> None:
         self._held_bytes -= size_bytes
         if self._counts_as_slow:
             self._counts_as_slow = self._held_bytes > 0
             self._count_slow()
         else:
-            self._memory.prompt.release(self._host, size_bytes)
+            self._end_kept(requests)
+
+    def _end_kept(self, requests: int) -> None:
+        for _ in range(requests):
+            self._memory.prompt.end(self._kept.popleft())
 
     def _count_slow(self) -> None:
         size_bytes = self._held_bytes if self._counts_as_slow else 0
-        if self._slow_from is not None and not self._taken_bytes:
+        if self._slow_from is not None and self._arriving is None:
             size_bytes += self.frames.arrived_bytes
         self._memory.count_slow(self._disconnect, self._host, 0 if self._closed else size_bytes)
 
     # --- a large request that is still arriving ---
 
-    def _take(self, size_bytes: int) -> None:
-        self._taken_bytes = size_bytes
-        self._memory.prompt.take(self._host, size_bytes)
+    def _begin_arrival(self) -> None:
         self._slow_from = self._loop.call_later(PROMPT_S, self._arrives_slowly)
+        self._read_or_pause()
 
     def _arrives_slowly(self) -> None:
-        self._release_taken()
+        self._release_arriving()
         self._count_slow()
 
-    def _release_taken(self) -> None:
-        self._memory.prompt.release(self._host, self._taken_bytes)
-        self._taken_bytes = 0
+    def _release_arriving(self) -> None:
+        turn, self._arriving = self._arriving, None
+        if turn is not None:
+            self._memory.prompt.end(turn)
 
-    def _end_arrival(self) -> None:
+    def _stop_timing_arrival(self) -> None:
         if self._slow_from is not None:
             self._slow_from.cancel()
             self._slow_from = None
-            self._release_taken()
             self._count_slow()
 
-    async def _wait_for_capacity(self, size_bytes: int) -> None:
-        await self._memory.prompt.admission(self._host, size_bytes)
-        self._capacity = None
-        self._take(size_bytes)
-        self._read_or_pause()
-
     def _read_or_pause(self) -> None:
-        pause = self._stopped or self._pauses > 0 or self._capacity is not None or len(self.waiting) > WAITING_MAX
-        pause = pause or self._next_turn in self._memory.turns.waiting
+        pause = self._stopped or self._pauses > 0 or len(self.waiting) > WAITING_MAX
+        pause = pause or self._arriving in self._memory.prompt.waiting or self._next_turn in self._memory.turns.waiting
         self._is_excused |= pause
         if pause != self._paused and not self._transport.is_closing():
             self._paused = pause
