@@ -5,8 +5,8 @@ ledgers therefore needs one future per bookie instead of one per add. The queue 
 
 1. A bookie receives the adds in the order in which they were queued.
 2. Each add gets its own result, so one fenced or rejected ledger does not affect the others in its call.
-3. Bookies are independent of each other. The queue holds nothing back and never waits for a response. The limits on the
-   bytes in flight are those of the writers and of the connection to each bookie.
+3. Bookies are independent of each other. The queue holds nothing back and never waits for a response. It reports its
+   calls and their results to `lanes`, where logs wait before they pass an entry to a writer.
 
 A call costs far more than an add in it. A writer whose entry nobody waits for can therefore `defer` adding it.
 """
@@ -17,8 +17,18 @@ from functools import partial
 
 from magnetar.ledger.driver import NO_ADD_RESPONSE, log, response_of
 from magnetar.ledger.metrics import PlainCounter
-from magnetar.ledger.transport.bookie_rpc import AddGroup, AddResult, BatchingBookieRpc, Bookies, PendingResult
+from magnetar.ledger.pacing.backlog import Backlog, Call
+from magnetar.ledger.pacing.lanes import Lanes
+from magnetar.ledger.transport.bookie_rpc import (
+    AddGroup,
+    AddResult,
+    AddStatus,
+    BatchingBookieRpc,
+    Bookies,
+    PendingResult,
+)
 from magnetar.ledger.transport.bookie_wire import FRAME_BYTES_MAX, ITEMS_PER_FRAME_MAX, frame_bytes_of
+from magnetar.ledger.transport.grpc_bookie import CALL_TIMEOUT_S
 
 Listener = Callable[[int, AddResult, float], None]
 """Receives the sequence number of an add, its result and the event loop time."""
@@ -27,6 +37,10 @@ DEFER_S_MIN = 0.05
 """Deferred entries join a call once the oldest has waited this long. Joining every call would slow it down."""
 DEFER_S_MAX = 0.1
 """After this time, deferred entries get a call of their own."""
+REVIEW_S = 0.1
+"""How often waiting logs are looked at although no bookie responds."""
+
+_OK = AddStatus.OK
 
 
 class _Batch:
@@ -45,7 +59,9 @@ class _Batch:
 class AddQueue:
     """Collects adds by bookie. It must be created and used on one running event loop."""
 
-    def __init__(self, bookies: Bookies, frames: PlainCounter | None = None) -> None:
+    def __init__(self, bookies: Bookies, frames: PlainCounter | None = None, timeout_s: float = CALL_TIMEOUT_S) -> None:
+        self.lanes = Lanes(timeout_s)
+        self._review: asyncio.TimerHandle | None = None
         self._frames = frames
         self._loop = asyncio.get_running_loop()
         self._bookies = bookies
@@ -116,23 +132,54 @@ class AddQueue:
                 log.exception("flushing a ledger's entries failed")
         batches, self._batches, self._flushes, self._newest = self._batches, [], [], {}
         self._is_due = False
+        self.lanes.flushed()
         if self._frames is not None:
             self._frames.value += len(batches)
         for batch in batches:
-            rpc = self._bookies.rpc(batch.bookie)
+            rpc, backlog = self._bookies.rpc(batch.bookie), self.lanes.backlogs[batch.bookie]
             if isinstance(rpc, BatchingBookieRpc):
-                rpc.add_all(batch.groups, batch.frame_bytes).add_done_callback(partial(self._on_results, batch))
+                on_results = partial(self._on_results, batch, backlog, backlog.sent(batch.frame_bytes, now))
+                rpc.add_all(batch.groups, batch.frame_bytes).add_done_callback(on_results)
                 continue
             for group, listener, sequence in zip(batch.groups, batch.listeners, batch.sequences, strict=True):
-                rpc.add(group).add_done_callback(partial(self._on_result, listener, sequence))
+                call = backlog.sent(frame_bytes_of(group), now)
+                rpc.add(group).add_done_callback(partial(self._on_result, listener, sequence, backlog, call))
 
-    def _on_results(self, batch: _Batch, results: PendingResult[Sequence[AddResult]]) -> None:
-        now = self._loop.time()
+    def _on_results(
+        self, batch: _Batch, backlog: Backlog, call: Call, results: PendingResult[Sequence[AddResult]]
+    ) -> None:
+        now, is_stored = self._loop.time(), False
         for listener, sequence, result in zip(batch.listeners, batch.sequences, results.result(), strict=True):
+            is_stored = is_stored or result.status is _OK
             try:
                 listener(sequence, result, now)
             except Exception:
                 log.exception("handling a bookie's response failed", bookie=batch.bookie)
+        self._answered(backlog, call, is_stored, now)
 
-    def _on_result(self, listener: Listener, sequence: int, result: PendingResult[AddResult]) -> None:
-        listener(sequence, response_of(result, NO_ADD_RESPONSE), self._loop.time())
+    def _on_result(
+        self, listener: Listener, sequence: int, backlog: Backlog, call: Call, pending: PendingResult[AddResult]
+    ) -> None:
+        result, now = response_of(pending, NO_ADD_RESPONSE), self._loop.time()
+        try:
+            listener(sequence, result, now)
+        finally:
+            self._answered(backlog, call, result.status is _OK, now)
+
+    def _answered(self, backlog: Backlog, call: Call, is_stored: bool, now: float) -> None:
+        if is_stored:
+            backlog.stored(call, now)
+        else:
+            backlog.failed(call)
+        if self.lanes.crowded:
+            self.lanes.take_turns(now)
+
+    def review_later(self) -> None:
+        """Must be called when a log begins to wait in its lane."""
+        if self._review is None and self.lanes.crowded:
+            self._review = self._loop.call_later(REVIEW_S, self._review_lanes)
+
+    def _review_lanes(self) -> None:
+        self._review = None
+        self.review_later()
+        self.lanes.take_turns(self._loop.time())

@@ -137,7 +137,7 @@ class LedgerClient:
     @cached_property
     def _adds(self) -> AddQueue:
         """The queue of all writers. It is created with the first writer, because it needs a running event loop."""
-        return AddQueue(self._bookies, self._metrics.add_frames)
+        return AddQueue(self._bookies, self._metrics.add_frames, self.settings.add_timeout_s)
 
     def defer(self, write: Callable[[], None]) -> None:
         """Calls `write` soon, at a time when its entries can share their calls to bookies with other entries."""

@@ -11,6 +11,7 @@ from magnetar.ledger.ensembles.current_task import CurrentEnsemblesTask, key_of
 from magnetar.ledger.errors import LedgerLost, LostReason, WriterClosed
 from magnetar.ledger.fragments import Unreplicated
 from magnetar.ledger.metrics import LedgerMetrics
+from magnetar.ledger.pacing.lanes import Flow, Lane
 from magnetar.ledger.placement.ensemble import Randomness
 from magnetar.ledger.second_host import FailedUntil
 from magnetar.ledger.transport.bookie_rpc import AddResult, Bookies, EntryOutcome, LacQuery, LacResult
@@ -74,6 +75,7 @@ class WriterTask:
         self._metrics = metrics
         self._confirmed = self._core.lac
         self._flush_due = False
+        self._flow: Flow | None = None
         self._change: asyncio.Task[None] | None = None
         self._lost: LedgerLost | None = None
         self._waiters: list[tuple[Callable[[], bool], asyncio.Future[None]]] = []
@@ -141,7 +143,40 @@ class WriterTask:
         """The confirmed entries that a replica's bookie has not acknowledged."""
         return self._core.unreplicated()
 
+    @property
+    def lane(self) -> Lane:
+        """The lane of the ledger's current bookies."""
+        return (self._flow or self._join_lane()).lane
+
     # Methods called by the owner.
+
+    def room(self, first_bytes: int, queued_bytes: int, resume: Callable[[], None]) -> int:
+        """Returns the bytes that the next entry may have, or 0 if the owner must wait until `resume` is called.
+
+        See `Lanes.room`.
+        """
+        flow, lanes = self._flow or self._join_lane(), self._queue.lanes
+        if room_bytes := lanes.prompt_room(flow):
+            return room_bytes
+        flow.resume = resume
+        room_bytes = lanes.room(flow, first_bytes, queued_bytes, not self._core.in_flight_bytes, self._loop.time())
+        self._queue.review_later()
+        return room_bytes
+
+    def _join_lane(self) -> Flow:
+        quorum, slots = self._core.quorum, self.record.fragments[-1].bookies
+        bookies = [bookie for bookie in slots if bookie != VACANT]
+        spares = max(0, quorum.write_quorum - quorum.ack_quorum - (len(slots) - len(bookies)))
+        self._flow = Flow(self._queue.lanes.lane(bookies, spares), do_nothing)
+        return self._flow
+
+    def _leave_lane(self) -> None:
+        """Lets a waiting owner ask again."""
+        if (flow := self._flow) is not None:
+            if flow in flow.lane.waiting:
+                flow.lane.waiting.discard(flow)
+                self._loop.call_soon(flow.resume)
+            self._flow = None
 
     def add(self, payload: bytes) -> int:
         """Adds the next entry and returns its id.
@@ -161,6 +196,8 @@ class WriterTask:
             raise
         if self._is_live:
             self._ensembles.written[self._key] += len(payload)
+        if self._flow is not None:
+            self._queue.lanes.accepted(self._flow.lane, len(payload))
         if not self._flush_due:
             self._flush_due = True
             self._queue.before_sending(self._flush)
@@ -300,6 +337,7 @@ class WriterTask:
             self._drive(self._core.lose(LostReason.FAILED, f"committing an ensemble change failed: {error!r}"))
         else:
             self._drive(self._core.committed(outcome, self._loop.time()))
+            self._leave_lane()
 
     # Effects.
 
@@ -355,6 +393,7 @@ class WriterTask:
         # The callbacks refer to this writer, and a server collects such cycles only once in several hours.
         self._listener = self._on_confirmed = self._on_lost = do_nothing
         self._alarm.close()
+        self._leave_lane()
         self._forget_bookies()
         self._ensembles.ended(self)
         waiters, self._waiters = self._waiters, []

@@ -23,7 +23,7 @@ Rules:
    in the metadata.
 2. A ledger is closed only after the appender has permanently stopped writing to it.
 3. Batching needs no timer: while few entries are in flight, queued batches are sent immediately. Otherwise they wait
-   until they fill an entry.
+   until they fill an entry. They also wait while the bookies have no room (`ledger/pacing/lanes.py`).
 4. At most one task runs the transitions above, and only while one is in progress. An idle log has no task.
 """
 
@@ -340,21 +340,24 @@ class Appender:
         self._pump_due = False
         if self._shard.released is not None:
             return
-        while self.state is _OPEN and self._queue and self._has_capacity():
-            self._add_entry()
+        while self.state is _OPEN and self._queue and (room_bytes := self._room_bytes()):
+            self._add_entry(room_bytes)
         if not self._needs_no_roll():
             self._wake_if_due()
 
-    def _has_capacity(self) -> bool:
+    def _room_bytes(self) -> int:
+        """Returns the size limit of the next entry, or 0 if it must wait."""
         writer, settings = self._writer, self._settings
         assert writer is not None
         if writer.in_flight_bytes >= settings.max_in_flight_bytes or writer.length >= settings.segment_bytes_hard:
-            return False
-        return len(self._in_flight) < settings.entries_before_grouping or self.queued_bytes >= settings.entry_bytes
+            return 0
+        if len(self._in_flight) >= settings.entries_before_grouping and self.queued_bytes < settings.entry_bytes:
+            return 0
+        return min(writer.room(self._queue[0].size, self.queued_bytes, self._pump), settings.entry_bytes)
 
-    def _add_entry(self) -> None:
+    def _add_entry(self, size_bytes_max: int) -> None:
         assert self._writer is not None
-        batches = self._take_group()
+        batches = self._take_group(size_bytes_max)
         first_offset = self._next_offset
         publish_time_us = self._last_time_us = max(self._shard.now_us(), self._last_time_us)
         self._first_time_us = self._first_time_us or publish_time_us
@@ -368,8 +371,8 @@ class Appender:
         self._next_offset = entry.end_offset
         self._writer.add(payload)
 
-    def _take_group(self) -> list[PendingBatch]:
-        queue, limit = self._queue, self._settings.entry_bytes
+    def _take_group(self, limit: int) -> list[PendingBatch]:
+        queue = self._queue
         group = [queue.popleft()]
         size = group[0].size
         while queue and size + queue[0].size <= limit and len(group) < BATCHES_PER_ENTRY_MAX:

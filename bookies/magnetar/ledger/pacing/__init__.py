@@ -1,1 +1,1 @@
-"""Decides how fast a bookie's background work runs. Start with `controller.py`."""
+"""Decides how fast entries go to a bookie: `lanes.py` for producers, and `controller.py` for background work."""

@@ -1,0 +1,160 @@
+"""Decides when a log may pass its next entry to its ledger's writer, so that queues form in the broker.
+
+A bookie stores adds in their order of arrival, and an add's timeout runs while it waits there. Only a short queue
+(`backlog.py`) is therefore allowed at a bookie. The logs that write to the same bookies form a *lane*, in which they
+wait for room and take turns (`fair_queue.py`).
+
+1. An entry may go while enough of its bookies have room to confirm it. Any room is enough for one entry.
+2. A bookie that the ack quorum does not need may fall behind by LAG_FACTOR times its bound. Then the lane waits for it,
+   unless it is silent or less than half as fast as the others. Such a bookie fails, and its writers replace it.
+3. If the ack quorum needs a silent bookie, entries go one at a time regardless. Each writer must send something to
+   notice the failure.
+4. A small entry that would be first in its lane does not wait for room, up to EXPRESS_BYTES between two turns.
+5. Writers that do not ask, such as those of cursors, never wait. Their adds count against the room.
+
+Pure: the current time, in seconds, is passed as the argument `now`.
+"""
+
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from sys import maxsize
+from weakref import WeakValueDictionary
+
+from magnetar.ledger.pacing.backlog import FLOOR_BYTES, Backlog
+from magnetar.ledger.pacing.fair_queue import FairQueue
+
+TURN_BYTES = 128 << 10
+"""What a log may write in one turn, unless its next batch is larger."""
+EXPRESS_BYTES = 64 << 10
+LAG_FACTOR = 3
+STALLED_S = 1.0
+"""A lane does not wait for a lagging bookie that has stored nothing for this long."""
+
+
+class Flow:
+    """The place of one ledger's writer in its lane. `resume` is called when its turn has come."""
+
+    __slots__ = ("__weakref__", "lane", "resume", "turn_bytes")
+
+    def __init__(self, lane: Lane, resume: Callable[[], None]) -> None:
+        self.lane = lane
+        self.resume = resume
+        self.turn_bytes = 0
+
+
+class Lane:
+    """The logs that write to the same bookies, of which `spares` are not needed to confirm an entry."""
+
+    def __init__(self, backlogs: Sequence[Backlog], spares: int, timeout_s: float) -> None:
+        self.backlogs = backlogs
+        self.spares = spares
+        self.waiting: FairQueue[Flow] = FairQueue()
+        self.express_bytes = 0
+        self._timeout_s = timeout_s
+
+    @property
+    def bound_bytes(self) -> int:
+        """What an ack quorum of the bookies may have in flight."""
+        return sorted([one.bound_bytes for one in self.backlogs])[self.spares] if self.backlogs else FLOOR_BYTES
+
+    def room_bytes(self, now: float) -> int:
+        """Follows rules 1 to 3. There is no room if the result is not positive."""
+        working = [one for one in self.backlogs if not one.is_silent(self._timeout_s, now)]
+        spares = self.spares - (len(self.backlogs) - len(working))
+        working.sort(key=lambda one: one.room_bytes)
+        if spares < 0 or not working:
+            return min(1, working[0].room_bytes) if working else 1
+        needed = working[spares]
+        for one in working[:spares]:
+            is_behind = one.sent_bytes > LAG_FACTOR * one.bound_bytes
+            if is_behind and one.silence_s(now) < STALLED_S and 2 * one.bytes_per_s >= needed.bytes_per_s:
+                return 0
+        return needed.room_bytes
+
+
+class Lanes:
+    """The lanes of one process. `timeout_s` is the timeout of an add.
+
+    Attributes:
+        crowded: The lanes in which logs may be waiting. Call `take_turns` regularly while there are any.
+    """
+
+    def __init__(self, timeout_s: float) -> None:
+        self.backlogs: defaultdict[str, Backlog] = defaultdict(Backlog)
+        self.crowded: dict[Lane, None] = {}
+        self._timeout_s = timeout_s
+        self._lanes: WeakValueDictionary[tuple[int, tuple[str, ...]], Lane] = WeakValueDictionary()
+        self._unsent: dict[Lane, None] = {}
+        self._serving: Flow | None = None
+
+    def lane(self, bookies: Sequence[str], spares: int) -> Lane:
+        key = spares, tuple(sorted(bookies))
+        if (lane := self._lanes.get(key)) is None:
+            backlogs = [self.backlogs[name] for name in sorted(bookies)]
+            lane = self._lanes[key] = Lane(backlogs, spares, self._timeout_s)
+        return lane
+
+    def prompt_room(self, flow: Flow) -> int:
+        """Returns the bytes that the flow may write, if all its bookies have room and nobody waits. Otherwise 0."""
+        lane, room_bytes = flow.lane, maxsize
+        if lane in self.crowded:
+            return 0
+        for one in lane.backlogs:
+            if (own_bytes := one.bound_bytes - one.sent_bytes - one.unsent_bytes) < room_bytes:
+                room_bytes = own_bytes
+        return 0 if room_bytes <= 0 else room_bytes if room_bytes > TURN_BYTES else TURN_BYTES
+
+    def room(self, flow: Flow, first_bytes: int, queued_bytes: int, is_idle: bool, now: float) -> int:
+        """Returns the bytes that the flow may write in one entry, or 0 if it must wait until `resume` is called.
+
+        Args:
+            first_bytes: The size of its next batch, which it may write whatever the result is, unless that is 0.
+            queued_bytes: The size of all its waiting batches.
+            is_idle: Whether it has no entry in flight.
+        """
+        lane, size_bytes = flow.lane, max(first_bytes, min(queued_bytes, TURN_BYTES))
+        if flow is self._serving:
+            self._serving = None
+            return flow.turn_bytes
+        if flow in lane.waiting:
+            return 0
+        if lane not in self.crowded and (room_bytes := lane.room_bytes(now)) > 0:
+            return max(room_bytes, TURN_BYTES)
+        is_small = is_idle and lane.express_bytes + size_bytes <= EXPRESS_BYTES
+        if is_small and lane.waiting.would_lead(flow, size_bytes, now):
+            lane.express_bytes += size_bytes
+            lane.waiting.charge(flow, size_bytes, now)
+            return size_bytes
+        flow.turn_bytes = size_bytes
+        lane.waiting.add(flow, flow, size_bytes, now)
+        self.crowded[lane] = None
+        return 0
+
+    def accepted(self, lane: Lane, size_bytes: int) -> None:
+        """Counts an entry against the room until `flushed` is called."""
+        self._unsent[lane] = None
+        for one in lane.backlogs:
+            one.unsent_bytes += size_bytes
+
+    def flushed(self) -> None:
+        """Records that the accepted entries are being sent, which makes them count as calls."""
+        for lane in self._unsent:
+            for one in lane.backlogs:
+                one.unsent_bytes = 0
+        self._unsent.clear()
+
+    def take_turns(self, now: float) -> None:
+        """Resumes waiting logs while there is room. Lanes alternate, because they may share a bookie."""
+        while lane := next((one for one in self.crowded if self._may_advance(one, now)), None):
+            del self.crowded[lane]
+            if (flow := next(iter(lane.waiting), None)) is None:
+                continue
+            lane.waiting.serve(flow, now)
+            lane.express_bytes, self.crowded[lane], self._serving = 0, None, flow
+            try:
+                flow.resume()
+            finally:
+                self._serving = None
+
+    def _may_advance(self, lane: Lane, now: float) -> bool:
+        return not lane.waiting or lane.room_bytes(now) > 0
