@@ -215,9 +215,7 @@ async def test_more_than_twice_the_window_unanswered_ends_the_stream(
     async with produce() as client:
         window = (await client.open(shard)).window_bytes
         cluster.disk.clear()
-        size = window // 4
-        for i in range(9):
-            await client.publish(batch(i, i - 1, size=size))
+        await client.publish(batch(0, size=100), batch(1, 0, size=2 * window))
         frame = await client.receive()
         assert frame.error.reason == common_pb2.ERROR_REASON_PROTOCOL_VIOLATION
         assert "window" in frame.error.message

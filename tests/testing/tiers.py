@@ -87,6 +87,7 @@ FILES = {
         "pipelines/test_flights.py",
         "pulsar_listener/consumers/test_controls.py",
         "pulsar_listener/consumers/test_official_consumers.py",
+        "shard/limits/test_floods.py",
         "simulation/test_combinations.py",
         "simulation/test_geo.py",
         "simulation/test_pipelines.py",

@@ -291,13 +291,14 @@ class CloseProducer(_message.Message):
     def __init__(self, handle: _Optional[int] = ...) -> None: ...
 
 class ProduceResponse(_message.Message):
-    __slots__ = ("hello", "opened", "stored", "errors", "windows", "turns", "error")
+    __slots__ = ("hello", "opened", "stored", "errors", "windows", "turns", "needs_turns", "error")
     HELLO_FIELD_NUMBER: _ClassVar[int]
     OPENED_FIELD_NUMBER: _ClassVar[int]
     STORED_FIELD_NUMBER: _ClassVar[int]
     ERRORS_FIELD_NUMBER: _ClassVar[int]
     WINDOWS_FIELD_NUMBER: _ClassVar[int]
     TURNS_FIELD_NUMBER: _ClassVar[int]
+    NEEDS_TURNS_FIELD_NUMBER: _ClassVar[int]
     ERROR_FIELD_NUMBER: _ClassVar[int]
     hello: _common_pb2.HelloReply
     opened: _containers.RepeatedCompositeFieldContainer[ProducerOpened]
@@ -305,8 +306,9 @@ class ProduceResponse(_message.Message):
     errors: _containers.RepeatedCompositeFieldContainer[ProducerError]
     windows: _containers.RepeatedCompositeFieldContainer[ProducerWindow]
     turns: _containers.RepeatedCompositeFieldContainer[ProducerTurn]
+    needs_turns: bool
     error: _common_pb2.Error
-    def __init__(self, hello: _Optional[_Union[_common_pb2.HelloReply, _Mapping]] = ..., opened: _Optional[_Iterable[_Union[ProducerOpened, _Mapping]]] = ..., stored: _Optional[_Union[StoredBatches, _Mapping]] = ..., errors: _Optional[_Iterable[_Union[ProducerError, _Mapping]]] = ..., windows: _Optional[_Iterable[_Union[ProducerWindow, _Mapping]]] = ..., turns: _Optional[_Iterable[_Union[ProducerTurn, _Mapping]]] = ..., error: _Optional[_Union[_common_pb2.Error, _Mapping]] = ...) -> None: ...
+    def __init__(self, hello: _Optional[_Union[_common_pb2.HelloReply, _Mapping]] = ..., opened: _Optional[_Iterable[_Union[ProducerOpened, _Mapping]]] = ..., stored: _Optional[_Union[StoredBatches, _Mapping]] = ..., errors: _Optional[_Iterable[_Union[ProducerError, _Mapping]]] = ..., windows: _Optional[_Iterable[_Union[ProducerWindow, _Mapping]]] = ..., turns: _Optional[_Iterable[_Union[ProducerTurn, _Mapping]]] = ..., needs_turns: bool = ..., error: _Optional[_Union[_common_pb2.Error, _Mapping]] = ...) -> None: ...
 
 class ProducerOpened(_message.Message):
     __slots__ = ("handle", "last_sequence", "recent", "window_bytes", "parents", "stored_epoch", "checks_idempotency_keys", "gaps_above")

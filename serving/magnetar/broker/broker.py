@@ -787,6 +787,8 @@ class Broker:
     def _watch_sizes(self) -> None:
         self.metrics.watch(
             pending_bytes=lambda: self.budget.used_bytes,
+            batches_waiting=lambda: self.api.publishing.admission.waiting,
+            delayed_batches=lambda: self.api.publishing.admission.delayed,
             large_batches=lambda: len(self.api.publishing.turns.granted),
             large_batches_waiting=lambda: len(self.api.publishing.turns.waiting),
             served_shards=lambda: len(self.served),

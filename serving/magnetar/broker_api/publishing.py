@@ -1,27 +1,25 @@
 """Admits producers and their batches to shards.
 
 1. A protocol calls `prepare`, and then opens its producer with `ServedShard.open_producer`.
-2. It stops reading from a client while there is no `capacity`, and while the tenant's `share` is full.
-3. It checks a batch's sequence numbers in the shard's producer table, calls `admit` for a new batch, and appends it
+2. It gets a permit for each batch from `admission`: with `check`, and if that fails with `wait`.
+3. It checks the batch's sequence numbers in the shard's producer table, calls `admit` for a new batch, and appends it
    with `ServedShard.push`. Nothing may yield to the event loop between these three calls.
-4. A large batch first waits for one of the `turns`, and keeps it with `hold_turn` once it is appended.
+4. It ends the permit, whether or not it has appended the batch.
 """
 
 import itertools
-from collections.abc import Iterable
 
 from magnetar.auth.authorizer import AccessView
+from magnetar.broker_api.admission import Admission
 from magnetar.broker_api.idempotency import IdempotencyKeys
 from magnetar.broker_api.lookup import Client, Lookup
 from magnetar.broker_api.size_limits import SizeLimits
-from magnetar.broker_api.turns import Turn, Turns
 from magnetar.catalog.errors import checked_name, topic_name
 from magnetar.catalog.producer_names import named_producer_id
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.node.authorization import Caller, Resource, Rule
 from magnetar.node.rpc import RpcError, invalid_argument, malformed
 from magnetar.rpc.message_sizes import ORDINARY_BATCH_BYTES, ORDINARY_BODY_BYTES
-from magnetar.shard.limits.fair_share import FairShares
 from magnetar.shard.producers.budget import ByteBudget
 from magnetar.shard.producers.dedup import PRODUCER_ID_BYTES
 from magnetar.shard.scheduling.scheduler_task import PRODUCER_PREFIX, SchedulerTask
@@ -49,7 +47,6 @@ class Publishing:
     Attributes:
         idempotency: Admits a new batch that has idempotency keys, after `admit` and directly before it is appended.
         next_opening: Returns a number that orders the requests to open producers and consumers on this broker.
-        share: Records that a tenant publishes, and returns its fair share, or None if no other tenant publishes.
     """
 
     def __init__(
@@ -65,9 +62,9 @@ class Publishing:
         self._lookup, self._topics, self._access = lookup, topics, access
         self._budget = budget
         self.sizes = sizes
-        self.turns = Turns()
+        self.admission = Admission(budget)
+        self.turns = self.admission.turns
         self.next_opening = itertools.count(1).__next__
-        self.share = FairShares().publishing
 
     @property
     def max_message_bytes(self) -> int:
@@ -131,33 +128,6 @@ class Publishing:
         any client can then remove its own limits anyway.
         """
         return producer.startswith(PRODUCER_PREFIX) and (caller.principal == "broker" or not self._access.is_enforced)
-
-    def has_capacity(self, shard: ServedShard) -> bool:
-        return not (shard.pending.exhausted or self._budget.exhausted)
-
-    async def capacity(self, shards: Iterable[ServedShard]) -> None:
-        """Waits until these shards and the broker are below their limits of bytes that are not yet stored.
-
-        A shard that cannot write must not use up the broker's whole limit, because all clients would then have to wait.
-        Each shard therefore has its own limit, and only the clients that write to a full shard wait.
-        """
-        for shard in shards:
-            await shard.pending.capacity()
-        await self._budget.capacity()
-
-    def hold_turn(self, turn: Turn, shard: ServedShard, size_bytes: int) -> None:
-        """Ends a granted turn when the batch that was just appended is stored, or the shard has given it up.
-
-        Until then, the batch does not count toward the broker's budget, which it would use up for all other topics.
-        """
-
-        def end() -> None:
-            self._budget.take(size_bytes)  # The shard releases these bytes too.
-            self.turns.end(turn)
-
-        self.turns.arrived(turn)
-        self._budget.release(size_bytes)
-        shard.pending.when_released(end)
 
     def check_batch(
         self, shard: ServedShard, header: BatchHeader, data: bytes, is_scheduler: bool = False

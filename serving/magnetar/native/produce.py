@@ -13,12 +13,13 @@ Rules:
    after the responses to all earlier batches of that handle. Batches still in flight to a closed handle are dropped.
 2. A client keeps at most one window of bytes per handle awaiting a response. Exceeding twice the window is a protocol
    violation and closes the stream.
-3. Reading stops while the broker, or a shard that this stream writes to, is at its limit of bytes not yet stored.
-4. Reading also stops while the next batch's tenant has used up its fair share (`shard/limits/fair_share.py`). A rate
-   limit delays responses instead (`shard/limits/held_responses.py`).
+3. Reading stops while a batch waits for admission (`broker_api/admission.py`). That would also hold up the client's
+   quiet producers. After CROWDED_S, the client is therefore told to ask for a turn before each batch, and the batches
+   that it has already sent are admitted as far as memory allows. That ends when no turn has waited for CALM_S.
+4. A rate limit delays responses instead (`shard/limits/held_responses.py`).
 5. A batch that may repeat an idempotency key is rejected too. Its error waits until the repeats are known, and lists
    them (`broker_api/idempotency.py`).
-6. A client asks for a turn before it sends a large batch (`broker_api/turns.py`). Its other handles continue.
+6. A client always asks for a turn before it sends a large batch. Its other handles continue.
 """
 
 import asyncio
@@ -29,6 +30,7 @@ from functools import partial
 
 import structlog
 
+from magnetar.broker_api.admission import FREE, Permit
 from magnetar.broker_api.api import BrokerApi
 from magnetar.broker_api.publishing import COLUMN_BYTES_MAX
 from magnetar.broker_api.turns import Turn
@@ -41,7 +43,6 @@ from magnetar.rpc.wakeup import Wakeup
 from magnetar.runtime.tasks import TaskSet
 from magnetar.shard.exclusive_access import ProducerExcluded
 from magnetar.shard.limits.accounts import DEBT_S_MAX, UNLIMITED
-from magnetar.shard.limits.fair_share import TenantShare
 from magnetar.shard.limits.held_responses import (
     THROTTLED_WINDOW_BYTES,
     HeldResponses,
@@ -79,6 +80,11 @@ UNSENT_RESPONSES_MAX = 50_000
 
 DRAIN_S = 10.0
 """How long a stream that the client has closed stays open while its batches are being stored."""
+
+CROWDED_S = 0.25
+CALM_S = 2.0
+ASKS_FOR_TURNS = "turns"
+"""The feature of a client that follows `ProduceResponse.needs_turns`."""
 
 _STORED_FIELD = 3
 """The number of the field in ProduceResponse."""
@@ -135,7 +141,6 @@ class OpenProducer:
         "session",
         "shard",
         "state",
-        "tenant",
         "throttle",
         "turn",
         "window_bytes",
@@ -157,11 +162,10 @@ class OpenProducer:
         self.failure_sequence = NO_SEQUENCE
         self.repeats: Sequence[common_pb2.RepeatedMessage] = ()
         self.knows_refused_repeats = False
-        self.tenant = ""
         self.is_scheduler = False
         self.throttle = UNLIMITED
         self.held: HeldResponses | None = None
-        self.turn: Turn | None = None
+        self.turn: Permit | None = None
         self.prepaid: dict[int, int] = {}
 
     # --- called by the shard ---
@@ -297,7 +301,10 @@ class ProduceSession:
         self._windows: dict[int, broker_pb2.ProducerWindow] = {}
         self._turns: dict[int, bool] = {}
         """The handles that are told about their turns in the next frame, and whether these are granted."""
-        self._crowded: dict[ServedShard, None] = {}
+        self._admission = broker.publishing.admission
+        self._can_ask = self._needs_turns = self._told_needs_turns = False
+        self._crowded_at = 0.0
+        """The event loop time at which a batch or a turn was last seen waiting."""
 
     async def run(self) -> None:
         hello = await self._read_frame()
@@ -305,6 +312,7 @@ class ProduceSession:
             return
         if hello.WhichOneof("frame") != "hello":
             raise violation("the first frame of a stream must contain only a hello")
+        self._can_ask = ASKS_FOR_TURNS in hello.hello.features
         reply = broker_pb2.ProduceResponse(hello=handshake(hello.hello, self._stream, self._broker))
         await self._stream.write(reply.SerializeToString())
         self._stream.on_permissions_changed = self._check_permissions
@@ -322,8 +330,6 @@ class ProduceSession:
 
     async def _read_all(self) -> None:
         while True:
-            await self._publishing.capacity(self._crowded)
-            self._crowded.clear()
             while len(self._stored) + len(self._opened) + len(self._errors) > UNSENT_RESPONSES_MAX:
                 await self._written.wait()
             frame = await self._read_frame()
@@ -366,19 +372,35 @@ class ProduceSession:
         tags = tags or [b""] * len(batches)
         if len(tags) != len(batches):
             raise malformed(f"a frame must have one tag per batch (tags=`{len(tags)}` batches=`{len(batches)}`)")
-        tenant, share = "", None
         for handle, data, tag in zip(handles, batches, tags, strict=True):
-            producer = self._producers.get(handle)
-            if producer is not None and producer.state is _OPEN and producer.tenant != tenant:
-                tenant = producer.tenant
-                share = self._publishing.share(tenant)
-            if share is not None and share.is_full:
-                await share.wait()
-            self._accept_batch(handle, data, tag, share)
-            if producer is not None and producer.turn is not None:
-                self.end_turn(producer)
+            producer, permit = self._producers.get(handle), FREE
+            if producer is not None and producer.turn is not None and producer.turn.is_granted:
+                permit, producer.turn = producer.turn, None
+                self._turns.pop(handle, None)
+            elif producer is not None and producer.state is _OPEN and (shard := producer.shard) is not None:
+                if producer.turn is not None:
+                    self.end_turn(producer)
+                permit = self._admission.check(shard, len(data)) or await self._wait(shard, len(data))
+            try:
+                self._accept_batch(handle, data, tag, permit)
+            finally:
+                permit.end()
 
-    def _accept_batch(self, handle: int, data: bytes, tag: bytes, share: TenantShare | None) -> None:
+    async def _wait(self, shard: ServedShard, size_bytes: int) -> Permit:
+        """Follows rule 3."""
+        admission, now = self._admission, asyncio.get_running_loop().time
+        if not self._can_ask:
+            return await admission.wait(shard, size_bytes)
+        if not self._needs_turns:
+            if (permit := await admission.wait(shard, size_bytes, queued_s_max=CROWDED_S)).is_granted:
+                return permit
+            permit.end()
+            self._needs_turns = True
+            self._wake.notify()
+        self._crowded_at = now()
+        return admission.check_memory(shard, size_bytes) or await admission.wait(shard, size_bytes)
+
+    def _accept_batch(self, handle: int, data: bytes, tag: bytes, permit: Permit) -> None:
         producer = self._producers.get(handle)
         if producer is None:
             if handle in self._producers:
@@ -412,10 +434,10 @@ class ProduceSession:
                 producer, malformed("only geo-replication can store a batch that is marked as replicated"), header
             )
             return
-        self._handle_batch(producer, header, data, tag, share)
+        self._handle_batch(producer, header, data, tag, permit)
 
     def _handle_batch(
-        self, producer: OpenProducer, header: BatchHeader, data: bytes, tag: bytes, share: TenantShare | None
+        self, producer: OpenProducer, header: BatchHeader, data: bytes, tag: bytes, permit: Permit
     ) -> None:
         shard = producer.shard
         assert shard is not None
@@ -445,13 +467,9 @@ class ProduceSession:
                 data = with_sender(data, self._stream.caller.principal)
             producer.in_flight += 1
             producer.outstanding_bytes += len(data)
-            shard.push(producer, header, data, tag, share, fingerprints)
-            if producer.turn is not None and producer.turn in publishing.turns.granted:
-                producer.prepaid[header.first_sequence] = producer.turn.settle(len(data))
-                publishing.hold_turn(producer.turn, shard, len(data))
-                producer.turn = None
-            elif shard.pending.exhausted:
-                self._crowded[shard] = None
+            shard.push(producer, header, data, tag, permit, fingerprints)
+            if permit.paid_bytes:
+                producer.prepaid[header.first_sequence] = permit.paid_bytes
         elif verdict is Verdict.DUPLICATE:
             self._broker.metrics.duplicate_batches.inc()
             producer.outstanding_bytes += len(data)
@@ -484,7 +502,7 @@ class ProduceSession:
         if producer.state is OpenProducerState.FAILING and producer.failure is None:
             producer.fail(refused, sequence)
 
-    # --- turns for large batches ---
+    # --- turns ---
 
     async def _request_turn(self, request: broker_pb2.RequestTurn) -> None:
         producer, sizes = self._producers.get(request.handle), self._publishing.sizes
@@ -498,7 +516,7 @@ class ProduceSession:
             except (RpcError, MetadataError) as error:
                 producer.fail(_error_for_client(error, "reading a size limit failed", shard.topic, shard.shard_id))
         if request.size_bytes and producer.state is _OPEN:
-            producer.turn = Turn(
+            turn = Turn(
                 request.size_bytes,
                 partial(self._report_turn, producer.handle, is_granted=True),
                 lambda: producer.fail(unavailable("a large batch arrived too slowly while other producers waited")),
@@ -506,9 +524,14 @@ class ProduceSession:
                 self._stream.caller.principal,
                 producer.throttle,
             )
-            self._publishing.turns.request(producer.turn)
+            producer.turn = self._admission.request(shard, turn)
 
     def _report_turn(self, handle: int, *, is_granted: bool) -> None:
+        now_s, producer = asyncio.get_running_loop().time(), self._producers.get(handle)
+        if producer is not None and producer.turn is not None:  # Otherwise the turn was granted on request.
+            self._crowded_at = now_s
+        elif now_s - self._crowded_at > CALM_S:
+            self._needs_turns = False
         self._turns[handle] = is_granted
         self._wake.notify()
 
@@ -517,7 +540,7 @@ class ProduceSession:
         turn, producer.turn = producer.turn, None
         if turn is not None:
             self._turns.pop(producer.handle, None)
-            self._publishing.turns.end(turn)
+            turn.end()
 
     # --- opening and closing ---
 
@@ -584,7 +607,6 @@ class ProduceSession:
                 return
             if is_limited:
                 producer.throttle = self.accounts.connect(self._stream.caller, topic)
-            producer.tenant = topic.partition("/")[0]
             producer.shard = shard
             producer.window_bytes = self._publishing.window_bytes(WINDOW_BYTES_MIN, WINDOW_BYTES_MAX)
             shard.open_producer(producer, request.exclusive_epoch)
@@ -684,7 +706,8 @@ class ProduceSession:
 
     def _next_frame(self) -> bytes | None:
         """Returns a frame with the waiting responses, up to the per-frame limits, or None if there are none."""
-        if not (self._opened or self._stored or self._errors or self._windows or self._turns):
+        is_told = self._needs_turns is self._told_needs_turns
+        if is_told and not (self._opened or self._stored or self._errors or self._windows or self._turns):
             return None
         opened, self._opened = self._opened[:OPENED_PER_FRAME_MAX], self._opened[OPENED_PER_FRAME_MAX:]
         stored, self._stored = self._stored[:RESPONSES_PER_FRAME_MAX], self._stored[RESPONSES_PER_FRAME_MAX:]
@@ -695,6 +718,9 @@ class ProduceSession:
         pieces: Pieces = []
         if opened or errors:
             pieces.append(broker_pb2.ProduceResponse(opened=opened, errors=errors).SerializeToString())
+        if not is_told:
+            self._told_needs_turns = self._needs_turns
+            pieces.append(broker_pb2.ProduceResponse(needs_turns=self._needs_turns).SerializeToString())
         if self._windows:
             pieces.append(broker_pb2.ProduceResponse(windows=self._windows.values()).SerializeToString())
             self._windows.clear()

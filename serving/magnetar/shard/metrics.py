@@ -371,6 +371,8 @@ class BrokerMetrics:
             "rebalance_problems", "Reasons why this broker's rebalancing is not making progress"
         )
         self.pending_bytes = gauge("pending_bytes", "Bytes of batches accepted and not yet stored")
+        self.batches_waiting = gauge("batches_waiting", "Batches that wait to be accepted because the bookies are busy")
+        self.delayed_batches = plain("delayed_batches", "Batches that had to wait before they were accepted")
         self.large_batches = gauge("large_batches", "Batches above 5 MiB that are being received or stored")
         self.large_batches_waiting = gauge("large_batches_waiting", "Batches above 5 MiB that wait for their turn")
         self.served_shards = gauge("served_shards", "Shards open at this broker")
@@ -382,10 +384,13 @@ class BrokerMetrics:
         self.anonymous_streams = gauge("anonymous_streams", "Open streams of clients without a token")
         self.streams = gauge("streams", "Open client streams by kind", ("kind",))
         self.refusals = counter("refusals", "Rejected requests, handles and streams, by reason", ("reason",))
-        self.hand_offs.labels("stayed")
-        # Create the series now, because an alert on its increase would miss the increment that creates it.
-        self.refusals.labels("internal")
         self._add_groups(registry)
+        self._create_series()
+
+    def _create_series(self) -> None:
+        """An alert on the increase of a series would miss the increment that creates it."""
+        self.hand_offs.labels("stayed")
+        self.refusals.labels("internal")
 
     def _add_groups(self, registry: CollectorRegistry) -> None:
         self.detection = DetectionMetrics(registry)

@@ -32,7 +32,6 @@ from magnetar.shard.exclusive_access import ExclusiveAccess
 from magnetar.shard.geo.identity import periodic_sequence
 from magnetar.shard.geo.incoming import ORIGINS_MAX, IncomingPieces, Piece
 from magnetar.shard.geo.producer_gate import ProducerGate
-from magnetar.shard.limits.fair_share import TenantShare
 from magnetar.shard.metrics import BrokerMetrics
 from magnetar.shard.producers.budget import ByteBudget
 from magnetar.shard.producers.dedup import ChainLink, LastStored, PersistedBatch, ProducerTable, StaleOpening
@@ -109,6 +108,12 @@ class NewBatch(ChainLink, Protocol):
     def first_sequence(self) -> int: ...
 
 
+class Admitted(Protocol):
+    """The permit of a batch (see `broker_api/admission.py`)."""
+
+    def appended(self, size_bytes: int) -> None: ...
+
+
 class Pushed(NamedTuple):
     """The context of a batch in the log's queue: its producer and sequences."""
 
@@ -159,6 +164,7 @@ class ServedShard(SubscribedShard):
     ) -> None:
         super().__init__(shard_log, topics, metrics, now_us, has_session)
         self.producers = producers
+        self.tenant = self.topic.partition("/")[0]
         self.pending = ByteBudget(pending_bytes_max)
         self._access = ExclusiveAccess(shard_log, topics.exclusivity, self.pending, self._fail_producers)
         self.gate = ProducerGate(shard_log, topics, self.pending, lambda: self._open_producers)
@@ -317,7 +323,7 @@ class ServedShard(SubscribedShard):
         header: NewBatch,
         data: bytes,
         tag: bytes = b"",
-        share: TenantShare | None = None,
+        permit: Admitted | None = None,
         fingerprints: Mapping[bytes, int] | None = None,
     ) -> None:
         """Appends a batch for which the producer table decided APPEND. With a tag, call `check_transaction` first."""
@@ -334,8 +340,8 @@ class ServedShard(SubscribedShard):
             self.log.append_tagged(TaggedBatch(data, header.count, pushed, tag))
         else:
             self.log.append(PendingBatch(data, header.count, pushed))
-        if share is not None:
-            share.appended(self.pending, len(data))
+        if permit is not None:
+            permit.appended(len(data))
 
     def count_delivered(self, messages: int, size_bytes: int) -> None:
         self.note_activity()

@@ -367,13 +367,15 @@ def test_the_records_of_a_refused_batch_are_freed_before_the_others_are_answered
 # --- overload ---
 
 
-async def test_a_batch_waits_for_capacity_as_long_as_its_request_allows(broker, client, shard):
+async def test_a_batch_waits_for_capacity_as_long_as_its_request_allows(broker, client, shard, monkeypatch):
+    monkeypatch.setattr("magnetar.broker_api.admission.EXPRESS_BYTES", 0)
     assert await client.publish(record_batch([b"0"])) == (0, 0)
     for offset, budget in enumerate((shard.pending, broker.budget), 1):
         budget.take(1 << 40)
         waiting = asyncio.create_task(client.publish(record_batch([b"x"])))
-        await eventually(lambda budget=budget: budget._capacity._waiters)
+        await eventually(lambda: broker.api.publishing.admission.waiting)
         budget.release(1 << 40)
+        broker.budget.release(0)
         budget.take(1 << 40)  # Another producer gets the capacity first.
         assert await waiting == (0, offset)
         budget.release(1 << 40)

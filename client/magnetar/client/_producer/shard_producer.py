@@ -280,7 +280,7 @@ class ShardProducer(ShardLink[ProduceStream]):
             self.wake()
 
     def queue_advanced(self) -> None:
-        """Treats the wait for a large batch's turn like a rate limit, during which the timeout does not run."""
+        """Treats the wait for a batch's turn like a rate limit, during which the timeout does not run."""
         self.windowed(self.chain.window, throttled=True)
 
     def windowed(self, window_bytes: int, *, throttled: bool) -> None:
@@ -377,7 +377,7 @@ class ShardProducer(ShardLink[ProduceStream]):
     def _cause(self) -> BrokerError:
         if self._stream is not None and self._stream.waits_for_turn(self._number):
             return unavailable(
-                "a large batch waits for its turn behind others that the broker has not stored: see `magnetar cluster "
+                "a batch waits for its turn behind others that the broker has not stored: see `magnetar cluster "
                 f"health` (broker=`{self._stream.address}`)"
             )
         return super()._cause()

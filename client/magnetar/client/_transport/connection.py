@@ -87,7 +87,7 @@ UNREACHABLE_S = 0.1
 
 PROTOCOL_VERSION = 2
 CLIENT_NAME = "magnetar-python"
-FEATURES = ("elastic", "delivery", "kafka", "limits", "geo", "leases", "parts", "large-messages")
+FEATURES = ("elastic", "delivery", "kafka", "limits", "geo", "leases", "parts", "turns", "large-messages")
 """Brokers of 0.6.0 withhold each feature that a client does not name, and later ones refuse it without the last."""
 
 _REQUEST_BATCHES_FIELD = 3
@@ -326,6 +326,8 @@ class ProduceStream(BrokerStream[ProducerHandle]):
     def __init__(self, rpc: BrokerRpc, address: str, ended: Callable[[], None]) -> None:
         self._control: deque[broker_pb2.ProduceRequest] = deque()
         self._changes_max = 1
+        self._unasked_bytes_max = LARGE_BATCH_BYTES
+        """The largest batch that may be sent without a turn."""
         self._turns: dict[int, bool] = {}
         """The handles that have asked for a turn, and whether each has got it."""
         self._waiting: deque[int] = deque()
@@ -343,7 +345,7 @@ class ProduceStream(BrokerStream[ProducerHandle]):
         self._answered.set()
 
     def waits_for_turn(self, number: int) -> bool:
-        """Returns whether the handle has asked to send a large batch, and the broker has not allowed that yet."""
+        """Returns whether the handle has asked to send a batch, and the broker has not allowed that yet."""
         return self._turns.get(number) is False
 
     def close(self, number: int) -> None:
@@ -430,7 +432,7 @@ class ProduceStream(BrokerStream[ProducerHandle]):
             number = self._waiting[0]
             handle = self._handles.get(number)
             next_size = handle.next_size() if handle is not None else 0
-            if next_size > LARGE_BATCH_BYTES or number in self._turns:
+            if next_size > self._unasked_bytes_max or number in self._turns:
                 if batches:
                     break
                 if (frame := self._turn_frame(number, handle, next_size)) is not None:
@@ -516,6 +518,8 @@ class ProduceStream(BrokerStream[ProducerHandle]):
             self._turns.pop(error.handle, None)
             if (handle := handles.pop(error.handle, None)) is not None:
                 handle.ended(BrokerError.of(error.error), error.sequence)
+        if response.HasField("needs_turns"):
+            self._unasked_bytes_max = 0 if response.needs_turns else LARGE_BATCH_BYTES
         for turn in response.turns[:] if self._turns else ():
             if turn.handle in self._turns and (handle := handles.get(turn.handle)) is not None:
                 self._turns[turn.handle] = turn.is_granted

@@ -4,7 +4,7 @@
    are being stored.
 2. A batch counts as stored once it is on the disks of a quorum of bookies, regardless of `acks`. With `acks=0`, the
    client gets no response at all.
-3. While a shard or the broker has no capacity, the batch waits and the connection is not read, which slows the client
+3. While a batch waits for admission (`broker_api/admission.py`), the connection is not read, which slows the client
    down. A batch fails for that reason only when the request's own timeout expires.
 4. Responses are sent in request order, so a request for a shard that is stalled or cannot be opened delays the
    responses for other shards. To limit that delay, once a request for such a shard has timed out, the connection's
@@ -13,7 +13,6 @@
    batch. `partitions/sequences.py` ensures this for idempotent producers, and `partitions/retries.py` for all others.
 6. A rate limit never fails a batch. It delays the connection's next request (`network/quotas.py`).
 7. A transactional batch waits until its shard knows the transaction (`partitions/transactional.py`).
-8. A large batch waits for its turn (`broker_api/turns.py`) as it does for capacity.
 """
 
 import asyncio
@@ -22,8 +21,8 @@ from contextlib import suppress
 
 import structlog
 
+from magnetar.broker_api.admission import Permit
 from magnetar.broker_api.api import BrokerApi
-from magnetar.broker_api.turns import Turn
 from magnetar.catalog.errors import rpc_error_of, topic_name, topic_not_found
 from magnetar.catalog.geo_roles import NotPrimary
 from magnetar.catalog.partitions import partition_shards
@@ -40,7 +39,6 @@ from magnetar.node.authorization import Resource, Rule
 from magnetar.node.rpc import RpcError
 from magnetar.rpc.message_sizes import LARGE_BATCH_BYTES
 from magnetar.shard.exclusive_access import ProducerExcluded
-from magnetar.shard.limits.fair_share import TenantShare
 from magnetar.shard.producers.dedup import Verdict
 from magnetar.v1 import common_pb2
 from magnetar.wire.kafka_records import (
@@ -129,7 +127,6 @@ class ProduceRequests:
         self._broker = broker
         self._publishing = broker.publishing
         self._namespace = broker.settings.kafka_namespace
-        self._tenant = self._namespace.partition("/")[0]
         self._newest: dict[int, KafkaConnection] = {}
         self._unnamed = UnnamedProducers()
         self._connections: dict[KafkaConnection, ConnectionProducers] = {}
@@ -166,15 +163,15 @@ class ProduceRequests:
             needs_keys = self._follow_topic(producer)
             if batch_bytes <= size_bytes_max:
                 await self._validator.validate(batch, connection.host, producer.rules, needs_keys=needs_keys)
-            has_capacity = self._has_capacity(producer) or await self._wait_for_capacity(connection, producer, due_s)
-            share = self._publishing.share(self._tenant) if has_capacity else None
-            if share is not None and share.is_full:
-                await _wait_for_share(connection, share, due_s)
-            if has_capacity and LARGE_BATCH_BYTES < batch_bytes <= size_bytes_max:
-                is_current, paid = await self._take_in_turn(connection, producer, batch, share, size_bytes_max, due_s)
-                batch_bytes -= paid
-            else:
-                is_current = self._take(connection, producer, batch, has_capacity, share, size_bytes_max)
+            is_large = LARGE_BATCH_BYTES < batch_bytes <= size_bytes_max
+            permit = None if is_large else self._check(producer, batch_bytes)
+            permit = permit or await self._wait(connection, producer, batch_bytes, due_s, is_large=is_large)
+            try:
+                is_current = self._take(connection, producer, batch, permit, size_bytes_max)
+            finally:
+                if permit is not None:
+                    permit.end()
+                    batch_bytes -= permit.paid_bytes
             if not is_current:
                 connection.disconnect("a newer connection uses the same producer id")
                 return None
@@ -339,67 +336,34 @@ class ProduceRequests:
                 await sizes.refresh(topic)
         return sizes.of(self._broker.topics.known_layout(topic)) + RECORDS_OVERHEAD_BYTES
 
-    def _has_capacity(self, producer: PartitionProducer) -> bool:
+    def _check(self, producer: PartitionProducer, size_bytes: int) -> Permit | None:
         opening = producer.opening
-        return opening is not None and not opening.is_stalled and self._publishing.has_capacity(opening.shard)
+        if opening is None or opening.is_stalled:
+            return None
+        return self._publishing.admission.check(opening.shard, size_bytes)
 
-    async def _wait_for_capacity(self, connection: KafkaConnection, producer: PartitionProducer, due_s: float) -> bool:
-        """Waits for capacity in the producer's shard and in the broker. Returns False if there is none by `due_s`.
-
-        Capacity is not checked again after the wait, just as for native producers. If only Kafka producers had to check
-        again, busy native producers could always take the freed capacity first, and Kafka producers would starve.
-        """
+    async def _wait(
+        self, connection: KafkaConnection, producer: PartitionProducer, size_bytes: int, due_s: float, *, is_large: bool
+    ) -> Permit | None:
+        """Waits until the batch is admitted. Returns None if that is not so by `due_s`, or if rule 4 applies."""
         opening = producer.opening
-        if opening is None or opening.is_stalled or not opening.waits_for_capacity:
-            return False
-        try:
-            with connection.flow.paused():
-                async with asyncio.timeout_at(due_s):
-                    await self._publishing.capacity([opening.shard])
-        except TimeoutError:
-            opening.waits_for_capacity = False
-            return False
-        return True
-
-    async def _take_in_turn(
-        self,
-        connection: KafkaConnection,
-        producer: PartitionProducer,
-        batch: ProducedBatch,
-        share: TenantShare | None,
-        size_bytes_max: int,
-        due_s: float,
-    ) -> tuple[bool, int]:
-        """Like `_take`, for a large batch. Without a turn by `due_s`, the client is told to retry.
-
-        Also returns how many of the batch's bytes were charged with its turn.
-        """
-        granted, turns, appended_bytes = asyncio.Event(), self._publishing.turns, 0
-        size_bytes, throttle = len(batch.records), self.quotas.throttle_of(connection)
-        turns.request(turn := Turn(size_bytes, granted.set, principal=connection.caller.principal, throttle=throttle))
-        try:
-            with connection.flow.paused(), suppress(TimeoutError):
-                async with asyncio.timeout_at(due_s):
-                    await granted.wait()
-            shard = None if producer.opening is None else producer.opening.shard
-            before_bytes = 0 if shard is None else shard.pending.used_bytes
-            is_current = self._take(connection, producer, batch, turn in turns.granted, share, size_bytes_max)
-            if shard is not None and (appended_bytes := shard.pending.used_bytes - before_bytes) > 0:
-                paid_bytes = turn.settle(size_bytes)
-                self._publishing.hold_turn(turn, shard, appended_bytes)
-                return is_current, paid_bytes
-            return is_current, 0
-        finally:
-            if appended_bytes <= 0:
-                turns.end(turn)
+        if opening is None or opening.is_stalled or not (opening.waits_for_capacity or self._check(producer, 0)):
+            return None
+        sender = (connection.caller.principal, self.quotas.throttle_of(connection)) if is_large else None
+        with connection.flow.paused():
+            permit = await self._publishing.admission.wait(opening.shard, size_bytes, due_s, sender)
+        if permit.is_granted:
+            return permit
+        permit.end()
+        opening.waits_for_capacity = permit.has_advanced or is_large
+        return None
 
     def _take(
         self,
         connection: KafkaConnection,
         producer: PartitionProducer,
         batch: ProducedBatch,
-        has_capacity: bool,
-        share: TenantShare | None,
+        permit: Permit | None,
         size_bytes_max: int,
     ) -> bool:
         """Passes the batch to its producer. Returns False if a newer connection has opened the producer."""
@@ -413,9 +377,7 @@ class ProduceRequests:
             return True
         append_time_ms = time.time_ns() // 1_000_000 if producer.rules.has_append_time else None
         size_bytes_max = min(producer.rules.size_bytes_max, size_bytes_max)
-        verdict = producer.take(
-            batch, share, has_capacity=has_capacity, append_time_ms=append_time_ms, size_bytes_max=size_bytes_max
-        )
+        verdict = producer.take(batch, permit, append_time_ms=append_time_ms, size_bytes_max=size_bytes_max)
         if verdict is Verdict.DUPLICATE or verdict is Verdict.PENDING:
             self._broker.metrics.duplicate_batches.inc()
         return verdict is not Verdict.SUPERSEDED
@@ -427,16 +389,6 @@ class ProduceRequests:
                 if producer.opening is not None:
                     producer.opening.timed_out()
                 batch.fail(ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND, "the batch is not stored yet")
-
-
-async def _wait_for_share(connection: KafkaConnection, share: TenantShare, due_s: float) -> None:
-    """Waits until the tenant may publish again, but at most for half of the time that remains until `due_s`.
-
-    The other half is left for storing the batch.
-    """
-    with connection.flow.paused(), suppress(TimeoutError):
-        async with asyncio.timeout((due_s - asyncio.get_running_loop().time()) / 2):
-            await share.wait()
 
 
 def _timeout_s(timeout_ms: int) -> float:

@@ -12,6 +12,7 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
+from magnetar.broker_api.admission import Permit
 from magnetar.broker_api.lookup import Client
 from magnetar.broker_api.publishing import Publishing
 from magnetar.kafka.partitions.configs import BatchRules, batch_rules
@@ -22,7 +23,6 @@ from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.kafka.transactions.epochs import TransactionalProducer
 from magnetar.node.authorization import Resource, Rule
 from magnetar.node.rpc import RpcError
-from magnetar.shard.limits.fair_share import TenantShare
 from magnetar.shard.producers.dedup import NO_OFFSET, LastStored, Verdict
 from magnetar.shard.shard import ServedShard
 from magnetar.v1 import broker_pb2
@@ -138,7 +138,7 @@ class KafkaOpening:
         self.in_flight: dict[int, list[ProducedBatch]] = {}
         """The unconfirmed batches and their retries, keyed by last sequence number."""
         self.waits_for_capacity = True
-        """False from the time that a batch times out waiting for capacity until another batch is accepted."""
+        """False from the time that a batch times out in a queue that does not advance, until another is accepted."""
         self._stalled_at = -1
         """The number of batches that the shard had stored when a batch of this producer last timed out."""
         self._opened = asyncio.Event()
@@ -273,9 +273,8 @@ class PartitionProducer:
     def take(
         self,
         batch: ProducedBatch,
-        share: TenantShare | None,
+        permit: Permit | None,
         *,
-        has_capacity: bool,
         append_time_ms: int | None,
         size_bytes_max: int,
     ) -> Verdict:
@@ -285,7 +284,7 @@ class PartitionProducer:
         SUPERSEDED, which means that a newer connection uses the producer, or if `unverified_offset` is set.
 
         Args:
-            has_capacity: Whether the log accepts new batches.
+            permit: None if the batch was not admitted.
             append_time_ms: If set, replaces the producer's timestamps.
         """
         opening = self.opening
@@ -301,11 +300,11 @@ class PartitionProducer:
             # rejecting a duplicate would store its messages twice.
             self.refuse(batch, ErrorCode.MESSAGE_TOO_LARGE, _too_large(batch, size_bytes_max))
         elif verdict is _APPEND:
-            if self._admit(opening, batch, has_capacity):
-                _append(opening, batch, checked.batch, append_time_ms, share)
+            if self._admit(opening, batch, permit is not None):
+                _append(opening, batch, checked.batch, append_time_ms, permit)
         elif verdict is Verdict.DUPLICATE:
             batch.stored(checked.offset)
-        elif verdict is Verdict.PENDING and has_capacity:
+        elif verdict is Verdict.PENDING and permit is not None:
             batch.records = b""
             opening.in_flight.setdefault(checked.batch.last, []).append(batch)
         elif verdict is Verdict.PENDING:
@@ -378,7 +377,7 @@ def _append(
     batch: ProducedBatch,
     place: ChainedBatch,
     append_time_ms: int | None,
-    share: TenantShare | None,
+    permit: Permit | None,
 ) -> None:
     records = without_transaction(batch.records) if batch.tag else batch.records
     if append_time_ms is not None:
@@ -396,4 +395,4 @@ def _append(
     batch.response["log_start_offset"] = opening.shard.log.start_offset
     batch.records = b""  # Lets the request be freed before its response is sent.
     opening.in_flight[place.last] = [batch]
-    opening.shard.push(opening, place, data, batch.tag, share)
+    opening.shard.push(opening, place, data, batch.tag, permit)

@@ -16,6 +16,7 @@ from collections.abc import Callable, Sequence
 from hashlib import blake2b
 from itertools import takewhile
 
+from magnetar.broker_api.admission import Permit
 from magnetar.broker_api.api import BrokerApi
 from magnetar.catalog.policy import policy_of
 from magnetar.node.rpc import RpcError, unavailable
@@ -30,7 +31,6 @@ from magnetar.pulsar.translation.inward import Incoming
 from magnetar.pulsar.unloading import closers_at
 from magnetar.rpc.message_sizes import ORDINARY_BATCH_BYTES, ORDINARY_BODY_BYTES
 from magnetar.shard.limits.accounts import UNLIMITED
-from magnetar.shard.limits.fair_share import TenantShare
 from magnetar.shard.producers.dedup import NO_SEQUENCE, PRODUCER_ID_BYTES, LastStored
 from magnetar.shard.shard import ServedShard
 from magnetar.wire.batch import PULSAR, BatchHeader, encode_batch, parse_header
@@ -96,7 +96,6 @@ class Producer:
         self.software, self.labels = client.software, dict[str, str]()
         self.producer_id = table_id(request.name)
         self.opening = broker.publishing.next_opening()
-        self.tenant = shard.topic.partition("/")[0]
         self.throttle = UNLIMITED
         self.accepts = False
         self.failure: RpcError | None = None
@@ -145,19 +144,19 @@ class Producer:
         closers_at(self.shard)[self] = lambda: self.fail(unavailable("the topic was unloaded"))
         return highest if self.deduplicates else NO_SEQUENCE
 
-    def append(self, send: pb.Send, incoming: Incoming, share: TenantShare | None) -> None:
+    def append(self, send: pb.Send, incoming: Incoming, permit: Permit) -> None:
         """Passes a Send to the log, unless it is a duplicate or must wait. Raises Refusal if it can never be stored."""
         self._waiting.append(waiting := _Waiting(send))
         if self._marks_keys and incoming.columns.keys:
             self._marks_keys = False
             self.client.hold(mixed_keys.mark(self._broker, self.shard.topic))
         if incoming.chunk is None and not self._held:
-            self._store([(waiting, incoming)], share)
+            self._store([(waiting, incoming)], permit)
         elif not self._held.add(waiting, incoming):
             self.fail(unavailable("the broker holds too many incomplete messages"))
         else:
             for parts in self._held.take_complete():
-                self._store(parts, share)
+                self._store(parts, permit)
             if incoming.chunk is not None:
                 self._await_chunks()
 
@@ -168,7 +167,7 @@ class Producer:
             missing = unavailable("a chunk of a message is missing")
             self._chunk_timer = asyncio.get_running_loop().call_later(CHUNK_WAIT_S, self.fail, missing)
 
-    def _store(self, parts: Sequence[tuple[_Waiting, Incoming]], share: TenantShare | None) -> None:
+    def _store(self, parts: Sequence[tuple[_Waiting, Incoming]], permit: Permit) -> None:
         """Stores one Send, or all chunks of a message. Only the last chunk raises the sequence marks."""
         (last, incoming), shard = parts[-1], self.shard
         details = incoming.details
@@ -192,7 +191,7 @@ class Producer:
             for (waiting, _), (header, data) in zip(parts, batches, strict=True):
                 waiting.is_held, waiting.last = False, None if waiting is last else last
                 self._storing.append(waiting)
-                shard.push(self, header, data, share=share)
+                shard.push(self, header, data, permit=permit)
 
     def _checked(self, data: bytes) -> tuple[BatchHeader, bytes]:
         """The client's limit applies to the Send, which was checked. Translation may have added some bytes."""

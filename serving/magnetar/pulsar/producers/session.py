@@ -1,7 +1,7 @@
 """Handles the commands that open, use and close the producers of a connection.
 
-Pulsar's producers have no window. A rate limit, a full shard and a tenant's fair share therefore slow a client down by
-holding its whole connection, as they do in Pulsar.
+Pulsar's producers have no window. A rate limit and the wait for admission (`broker_api/admission.py`) therefore slow a
+client down by holding its whole connection, as they do in Pulsar.
 """
 
 import asyncio
@@ -11,6 +11,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
+from magnetar.broker_api.admission import Permit
 from magnetar.broker_api.api import BrokerApi
 from magnetar.node.authorization import Resource, Rule
 from magnetar.node.rpc import RpcError, unavailable
@@ -26,7 +27,6 @@ from magnetar.pulsar.schemas.service import Schemas
 from magnetar.pulsar.topics import Partition, Topics
 from magnetar.pulsar.translation.inward import MESSAGES_MAX, NO_ENCRYPTION, translate
 from magnetar.shard.limits.accounts import DEBT_S_MAX
-from magnetar.shard.limits.fair_share import TenantShare
 from magnetar.shard.limits.rates import Charge
 from magnetar.shard.shard import ServedShard
 from magnetar.v1 import broker_pb2
@@ -192,17 +192,16 @@ class ProducerSession:
         except WrongChecksum as error:
             self._refuse(producer, send, Refusal(str(error), ErrorCode.WRONG_CHECKSUM))
             return
-        share = self._publishing.share(producer.tenant)
         self._turn_bytes += envelope.plain_bytes if envelope.codec else 0
-        is_crowded = producer.is_full or not self._publishing.has_capacity(producer.shard) or (share and share.is_full)
-        if is_crowded or producer.throttle.publish or self._turn_bytes > TURN_BYTES:
+        must_wait = producer.is_full or producer.throttle.publish or self._turn_bytes > TURN_BYTES
+        if must_wait or (permit := self._publishing.admission.check(producer.shard, len(content))) is None:
             self._turn_bytes = 0
-            self._client.hold(self._append_later(producer, send, envelope, payload, share))
+            self._client.hold(self._append_later(producer, send, envelope, payload))
         else:
-            self._append(producer, send, envelope, payload, share)
+            self._append(producer, send, envelope, payload, permit)
 
     async def _append_later(
-        self, producer: Producer, send: pb.Send, envelope: pb.Envelope, payload: memoryview, share: TenantShare | None
+        self, producer: Producer, send: pb.Send, envelope: pb.Envelope, payload: memoryview
     ) -> None:
         now_s, messages = asyncio.get_running_loop().time, min(max(envelope.batch_size, 1), MESSAGES_MAX)
         size_bytes = len(payload) + len(envelope.SerializePartialToString())
@@ -212,21 +211,24 @@ class ProducerSession:
         if producer.is_full:
             with suppress(RpcError):  # The shard has then ended the producer.
                 await producer.shard.wait_for_pending()
-        await self._publishing.capacity([producer.shard])
-        if share is not None and share.is_full:
-            await share.wait()
+        admission, shard = self._publishing.admission, producer.shard
+        permit = admission.check(shard, size_bytes) or await admission.wait(shard, size_bytes)
         if producer.accepts:
-            self._append(producer, send, envelope, payload, share)
+            self._append(producer, send, envelope, payload, permit)
+        else:
+            permit.end()
 
     def _append(
-        self, producer: Producer, send: pb.Send, envelope: pb.Envelope, payload: memoryview, share: TenantShare | None
+        self, producer: Producer, send: pb.Send, envelope: pb.Envelope, payload: memoryview, permit: Permit
     ) -> None:
         is_compacted = producer.shard.log.keeping.compaction is not None
         try:
             incoming = translate(envelope, payload, self._publishing.max_message_bytes, is_compacted=is_compacted)
-            producer.append(send, incoming, share)
+            producer.append(send, incoming, permit)
         except Refusal as refusal:
             self._refuse(producer, send, refusal)
+        finally:
+            permit.end()
 
     def _refuse(self, producer: Producer, send: pb.Send, refusal: Refusal) -> None:
         self._client.report("send", refusal, producer.shard.topic)

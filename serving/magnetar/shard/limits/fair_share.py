@@ -3,7 +3,7 @@
 Batches reach the bookies' disks in the order in which the broker accepts them. A tenant that publishes as fast as it
 can fills that queue, and every other tenant's batch then waits for the whole queue. While several tenants publish, each
 may therefore have only SHARE_BYTES in the queue, and its further batches wait in its own connections. A tenant that is
-alone on the broker may use the whole queue.
+alone on the broker may use the whole queue. Behind slow bookies, `broker_api/admission.py` keeps the queue short.
 """
 
 import asyncio
