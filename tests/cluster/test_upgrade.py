@@ -9,6 +9,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from pathlib import Path
+from uuid import uuid4
 
 import pytest
 from cluster import stock
@@ -18,7 +19,7 @@ from cluster.load import Judge, Load
 
 from magnetar.client.sync import Client
 from magnetar.metadata.backends.sqlite import SqliteStore
-from magnetar.metadata.model.codec import encode_counter
+from magnetar.metadata.model.codec import encode_counter, encode_text
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.levels import NEWEST_LEVEL
 from magnetar.metadata.store import Put
@@ -67,7 +68,8 @@ def released(tmp_path_factory: pytest.TempPathFactory) -> Version:
 async def store_level(file: Path, level: int) -> None:
     file.parent.mkdir(parents=True)
     async with await SqliteStore.open(file) as store:
-        await store.txn([], [Put(Keyspace("magnetar").level(), encode_counter(level))])
+        keys = Keyspace("magnetar")  # A cluster without an instance id would be created at the newest level.
+        await store.txn([], [Put(keys.instance(), encode_text(uuid4().hex)), Put(keys.level(), encode_counter(level))])
 
 
 @pytest.fixture
@@ -126,7 +128,8 @@ def ledgers_of(client: Client, bookie: str) -> int:
 def test_each_process_is_replaced_and_the_level_is_raised_under_load(
     cluster: Cluster, client: Client, loads: list[CrossingLoad], judge: Judge
 ) -> None:
-    subprocess.run([MAGNETAR, "cluster", "check-rollout", "--server", cluster.servers], check=True)
+    check = [MAGNETAR, "cluster", "check-rollout", "--server", cluster.servers]
+    until("the rollout is allowed", lambda: subprocess.call(check) == 0)
     for name in cluster.processes:
         assert client.admin.cluster.level().possible == 12
         replace(cluster, client, name, TODAY, loads)

@@ -2,17 +2,19 @@
 
 import os
 import subprocess
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from io import BytesIO
 from pathlib import Path
 from tarfile import TarFile
 
 import pytest
 
+from magnetar.client.testing import StandaloneServer
 from testing.archives import unpack
 
 RELEASED = "df0637d0"
 """The last release, 0.6.0. Tests run an earlier one only to get the data that it stores."""
-RELEASES = ("8398162",)
 SOURCES = ("client", "proto", "metadata", "serving", "bookies")
 REPOSITORY = Path(__file__).parents[2]
 COMPAT_DATA = REPOSITORY / "tests/data/compat"
@@ -33,3 +35,14 @@ def released_environment(folder: Path, release: str = RELEASED) -> dict[str, str
     unpack_released(folder, *SOURCES, release=release)
     roots = os.pathsep.join(str(folder / source) for source in SOURCES)
     return {"PYTHONPATH": roots, "PYTHONDONTWRITEBYTECODE": ""}  # Only the first process compiles the sources.
+
+
+@contextmanager
+def released_server(environment: dict[str, str], data_dir: Path) -> Iterator[str]:
+    """Runs a standalone server with the result of `released_environment`, and yields its address."""
+    with ExitStack() as stack:
+        with pytest.MonkeyPatch.context() as patch:
+            for name, value in environment.items():
+                patch.setenv(name, value)
+            server = stack.enter_context(StandaloneServer(data_dir=data_dir))
+        yield server.address

@@ -8,13 +8,14 @@ import sys
 import duckdb
 import pytest
 
-from magnetar.client import MagnetarError
+from magnetar.client import MagnetarError, connect
+from magnetar.client.testing import StandaloneServer
 from magnetar.pipelines import DuckDB, Pipeline, Postgres
 from magnetar.pipelines._mirror import topics
 from magnetar.pipelines._runtime.runner import PipelineRun
 from testing.forked_server import ForkedServer
 from testing.mirrored_shop import eventually
-from testing.released_version import released_environment
+from testing.released_version import released_environment, released_server
 
 
 def twins(shop, columns, values, key="id"):
@@ -260,21 +261,25 @@ asyncio.run(main(*sys.argv[1:]))
 """
 
 
-async def test_this_version_and_the_released_one_resume_each_others_mirror_and_copy(shop, server, tmp_path):
-    environment = os.environ | released_environment(tmp_path, "93672703")
+def run_released(shop, server, environment):
+    command = [sys.executable, "-c", RELEASED_PROGRAM, server, shop.name, shop.dsn, shop.topic]
+    return subprocess.check_output(command, env=os.environ | environment, text=True)
 
-    def run_released():
-        command = [sys.executable, "-c", RELEASED_PROGRAM, server, shop.name, shop.dsn, shop.topic]
-        return subprocess.check_output(command, env=environment, text=True)
 
+async def test_a_mirror_and_its_copy_continue_from_an_old_release_and_in_the_last_one(shop, tmp_path, monkeypatch):
     shop.sql("CREATE TYPE mood AS ENUM ('ok', 'sad')")
     columns = "id int PRIMARY KEY, a jsonb, b mood, d interval, e numeric"
     sink = twins(shop, columns, "(1, '{}', 'ok', '1 day', 1), (2, '[]', 'sad', '0', 2)")
-    assert "snapshot" in run_released()
+    old = released_environment(tmp_path / "old", "93672703")
+    with released_server(old, tmp_path / "data") as address:
+        assert "snapshot" in run_released(shop, address, old)
     await shop.released()
     shop.sql("DELETE FROM t WHERE id = 2; UPDATE t SET a = '42', e = 1 / 3.0")
-    await shop.copy(sink)
-    assert (rows(shop, "c"), shop.reports) == (rows(shop, "t"), [])
-    shop.sql("INSERT INTO t VALUES (3)")
-    assert "snapshot" not in run_released()
-    assert (rows(shop, "c"), len(await shop.messages())) == (rows(shop, "t"), 5)
+    with StandaloneServer(data_dir=tmp_path / "data") as server:
+        async with connect(server.address) as client:
+            monkeypatch.setattr(shop, "client", client)
+            await shop.copy(sink)
+            assert (rows(shop, "c"), shop.reports) == (rows(shop, "t"), [])
+            shop.sql("INSERT INTO t VALUES (3)")
+            assert "snapshot" not in run_released(shop, server.address, released_environment(tmp_path / "last"))
+            assert (rows(shop, "c"), len(await shop.messages())) == (rows(shop, "t"), 5)

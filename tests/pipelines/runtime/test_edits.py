@@ -14,6 +14,7 @@ import duckdb
 import pytest
 
 from magnetar.client import EARLIEST, LATEST, InvalidArgument, OperationRefused, TopicNotFound, connect
+from magnetar.client.testing import StandaloneServer
 from magnetar.pipelines import DuckDB, Pipeline
 from magnetar.pipelines._model.functions import StepFailed
 from magnetar.pipelines._runtime import instance, runner
@@ -25,7 +26,7 @@ from magnetar.pipelines._tools.admin import reset_pipeline
 from magnetar.pipelines._tools.preview import preview_pipeline
 from magnetar.pipelines.sinks import SinkRejected
 from testing.forked_standalone import standalone
-from testing.released_version import released_environment
+from testing.released_version import released_environment, released_server
 from testing.running_queries import comparable, final_rows, payload_of
 
 pytestmark = pytest.mark.slow
@@ -76,9 +77,13 @@ class Shop:
         self._reference.execute("CREATE TABLE orders (id BIGINT, shop TEXT, price BIGINT)")
         self._reference.execute("CREATE TABLE users (id BIGINT PRIMARY KEY, land TEXT, age BIGINT)")
 
-    async def order(self, *orders, **fields):
+    def new_orders(self, *orders):
         rows = [{"id": next(self._ids), "shop": shop, "price": price} for shop, price in orders]
         self._reference.executemany("INSERT INTO orders VALUES ($id, $shop, $price)", rows)
+        return rows
+
+    async def order(self, *orders, **fields):
+        rows = self.new_orders(*orders)
         async with self.client.producer(self.orders) as producer:
             await producer.send_many([payload_of(row | fields) for row in rows], [str(row["id"]) for row in rows])
 
@@ -364,31 +369,42 @@ async def test_a_key_in_another_form_replaces_its_row_after_a_reset(shop):
 
 
 @pytest.mark.system
-async def test_the_state_of_a_released_version_continues_and_can_be_edited(shop, server, tmp_path):
-    first = {"totals": TOTALS, "copy": VERSIONS["copy"][0]}
+async def test_the_state_of_a_released_version_continues_and_can_be_edited(tmp_path):
+    shop, first = Shop(None, tmp_path), {"totals": TOTALS, "copy": VERSIONS["copy"][0]}
+    rows = shop.new_orders(("a", 3), ("b", 7), ("c", 8), ("c", 2), ("d", 4), ("d", 9))
     program = f"""if True:
+        import json
+        from magnetar.client.sync import connect
         from magnetar.pipelines import DuckDB, Pipeline
+        if __name__ == "__main__":
+            with connect() as client, client.producer({shop.orders!r}) as producer:
+                client.admin.topics.policy({shop.orders!r}, retention=3600)
+                for row in {rows!r}:
+                    producer.send(json.dumps(row).encode(), key=str(row["id"]))
+                    if row["id"] == 3:
+                        client.admin.topics.split({shop.orders!r})
         pipeline = Pipeline({shop.name!r})
         pipeline.stream({shop.orders!r}, name="orders")
         pipeline.sql({TOTALS!r}, to="{shop.name}_totals", name="totals")
         pipeline.sql({first["copy"]!r}, to=DuckDB({str(shop.file)!r}, "copy", key="id"), name="copy")"""
-    (tmp_path / "steps.py").write_text(program)
-    (folder := tmp_path / "released").mkdir()
-    command = [sys.executable, "-m", "magnetar", "run", tmp_path / "steps.py", "--no-wait", "--server", server]
-    environment = os.environ | released_environment(folder, "93672703")
-    await shop.client.admin.topics.policy(shop.orders, retention=3600)
-    await shop.client.admin.topics.split(shop.orders)
-    await shop.order(("d", 4), ("d", 9))
-    await asyncio.to_thread(subprocess.run, command, env=environment, check=True)
-    assert "steps" not in (await shop.snapshot())[0]
-    assert await shop.actions(first | {"totals": LARGE}) == {"totals": "is rebuilt", "copy": "continues"}
-    assert (await shop.actions(first | {"copy": VERSIONS["copy"][-1]}))["copy"] == "cannot start"
-    await shop.order(("a", 1))
-    await shop.run(first)
-    assert shop.reports == [f"{shop.name} is running and reads public/default/{shop.orders}"]
-    await shop.check(first)
-    await shop.run(second := {"totals": LARGE, "copy": VERSIONS["copy"][1]})
-    await shop.check(second)
+    (file := tmp_path / "steps.py").write_text(program)
+    old = released_environment(tmp_path / "released", "93672703")
+    with released_server(old, tmp_path / "data") as server:
+        for arguments in [file], ["-m", "magnetar", "run", file, "--no-wait"]:
+            environment = os.environ | old | {"MAGNETAR_SERVER": server}
+            await asyncio.to_thread(subprocess.run, [sys.executable, *arguments], env=environment, check=True)
+    with StandaloneServer(data_dir=tmp_path / "data") as server:
+        async with connect(server.address, timeout=PATIENCE_S) as shop.client:
+            await shop.change({1: ("a", 3), 2: ("a", 1), 3: ("b", 9)})
+            assert "steps" not in (await shop.snapshot())[0]
+            assert await shop.actions(first | {"totals": LARGE}) == {"totals": "is rebuilt", "copy": "continues"}
+            assert (await shop.actions(first | {"copy": VERSIONS["copy"][-1]}))["copy"] == "cannot start"
+            await shop.order(("a", 1))
+            await shop.run(first)
+            assert shop.reports == [f"{shop.name} is running and reads public/default/{shop.orders}"]
+            await shop.check(first)
+            await shop.run(second := {"totals": LARGE, "copy": VERSIONS["copy"][1]})
+            await shop.check(second)
 
 
 async def test_the_rows_of_a_former_copy_are_deleted_although_a_reset_came_between(shop):
