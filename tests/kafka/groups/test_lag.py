@@ -28,8 +28,8 @@ async def test_a_group_is_listed_and_described_beside_subscriptions(client, admi
     await client.sync(**{client.member_id: ASSIGNMENT})
     async with admin.producer("orders") as producer:
         await producer.send_many([b"order"] * 10)
-    [reason] = (await admin.admin.subscriptions.describe("orders", GROUP)).waiting_for
-    assert "no offset is committed" in reason
+    uncommitted = await admin.admin.subscriptions.describe("orders", GROUP)
+    assert (uncommitted.backlog_messages, "no offset is committed" in uncommitted.waiting_for[0]) == (10, True)
     await client.commit(4)
     [listed] = await admin.admin.subscriptions.list("orders")
     assert (listed.subscription, listed.type, listed.backlog_messages, listed.consumers) == (GROUP, "kafka", 6, 1)

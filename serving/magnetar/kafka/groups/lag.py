@@ -127,15 +127,19 @@ def described(group: SeenGroup, topic: str, layout: Sequence[int]) -> pb.Subscri
         for partition, member in group.consumers.get(topic.rpartition("/")[2], ())
         if 0 <= partition < len(layout)
     ]
-    uncommitted = sorted({consumer.shard_id for consumer in consumers} - group.offsets.keys())
+    # Every message of a partition without an offset counts, because the group has confirmed none of them.
+    is_reader = consumers or not group.offsets.keys().isdisjoint(layout)
+    floors = {one: group.offsets[one].offset if one in group.offsets else 0 for one in layout if is_reader}
+    uncommitted = [one for one in floors if one not in group.offsets]
     return pb.SubscriptionDescription(
         subscription=group.name,
         type=metadata_pb2.SUBSCRIPTION_TYPE_KAFKA,
-        shards=[
-            pb.CursorDescription(shard_id=shard_id, floor=group.offsets[shard_id].offset)
-            for shard_id in layout
-            if shard_id in group.offsets
-        ],
+        shards=[pb.CursorDescription(shard_id=shard_id, floor=floor) for shard_id, floor in floors.items()],
         consumers=consumers,
-        waiting_for=[f"shard {one}: no offset is committed, so its messages are not counted" for one in uncommitted],
+        waiting_for=[_uncommitted(uncommitted)] if uncommitted else [],
     )
+
+
+def _uncommitted(shards: Sequence[int]) -> str:
+    which = f"shard {shards[0]}" + (f" and {len(shards) - 1} more" if shards[1:] else "")
+    return f"{which}: no offset is committed, so all stored messages count as backlog"
