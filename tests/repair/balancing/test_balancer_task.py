@@ -221,6 +221,18 @@ async def test_an_operators_plan_replaces_a_running_round(world: World) -> None:
     assert len(await world.finish()) == 20
 
 
+async def test_the_skew_is_measured_again_as_soon_as_an_operators_rebalance_has_ended(world: World) -> None:
+    async def skew() -> float | None:
+        assert (await world.after(1)).startswith("WAITING")
+        return decode_status((await world.store.get(KEYS.balancing_status())).value).skew
+
+    assert await skew() == 1
+    await world.apply()
+    assert await skew() is None
+    await world.finish()
+    assert await skew() == 0
+
+
 async def test_no_round_starts_if_an_operator_was_faster(world: World) -> None:
     await world.after(1)
     world.during_check = world.apply

@@ -110,6 +110,7 @@ class Balancer:
         _changes: For each thing that is watched, its last value and when it got that value.
         _check_at: When the next regular check is due.
         _checked: The circumstances of the last check. Another check is due when they change.
+        _measured: The state of the operator's last rebalance at the last check. A later one outdates the skew.
         _history: What is known about how fast shards are trimmed, or None before the first check.
         _filling: The bookies that were filling up when the running round was planned.
         _promised: The policies of the last plan, if it adds copies. They are read again at `_promises_at`.
@@ -146,6 +147,7 @@ class Balancer:
         self._changes: dict[str, tuple[object, float]] = {}
         self._check_at = 0.0
         self._checked: object = None
+        self._measured: list[int] = []
         self._history: History | None = None
         self._continues = False
         self._filling: set[str] = set()
@@ -194,7 +196,9 @@ class Balancer:
 
     async def _decide(self, seen: Conditions) -> None:
         running, unsettled = seen.running_round, self._unsettled(seen)
-        waiting = seen.other_work() or unsettled
+        waiting, is_outdated = seen.other_work() or unsettled, _last_by_operator(seen) != self._measured
+        if is_outdated:
+            self._status = replace(self._status, skew=None)
         if not seen.settings.enabled:
             self._become(BalancingState.OFF, "")
             await self._cancel(running)
@@ -202,7 +206,7 @@ class Balancer:
             self._become(BalancingState.WAITING, waiting)
             await self._cancel(running)
             self._checked = None
-            if self._history is None and len(seen.cluster.bookies) > 1 and not seen.other_work():
+            if (self._history is None or is_outdated) and len(seen.cluster.bookies) > 1 and not seen.other_work():
                 await self._plan(seen)  # The first real check then knows how fast shards are trimmed.
         elif running is not None:
             await self._follow(running, seen)
@@ -224,11 +228,10 @@ class Balancer:
     def _unsettled(self, seen: Conditions) -> str:
         """Returns what has changed within the delay, or "" if nothing has."""
         cluster, delay_s = seen.cluster, seen.settings.delay_s
-        by_operator = [one.revision for one in seen.operations if not one.operation.trigger]
         cut_off = unreachable(cluster.bookies.values()).keys()
         cordoned = {name for name, bookie in cluster.bookies.items() if bookie.cordoned}
         bookies_s = self._unchanged_s("bookies", (cluster.sessions, cluster.draining, cut_off, cordoned))
-        operator_s = self._unchanged_s("operator", by_operator[-1:])
+        operator_s = self._unchanged_s("operator", _last_by_operator(seen))
         brokers_s = self._unchanged_s("brokers", seen.brokers)
         if bookies_s < delay_s:
             return f"the bookies have changed in the last {delay_s:g} s"
@@ -310,7 +313,7 @@ class Balancer:
     async def _plan(self, seen: Conditions) -> Round | None:
         """Reads all ledgers and plans a round. Returns None if planning failed."""
         settings, clock = seen.settings, asyncio.get_running_loop().time
-        self._history, started_s = self._history or {}, clock()
+        self._history, self._measured, started_s = self._history or {}, _last_by_operator(seen), clock()
         rate = settings.bytes_per_s or COPY_BYTES_PER_S
         max_bytes = max(ROUND_BYTES_MIN, rate * ROUND_S * (len(seen.cluster.bookies) // 2))
         try:
@@ -372,3 +375,8 @@ class Balancer:
             kind = "filling" if found.is_filling else "copies" if found.lacks_copies else "uneven"
             self._metrics.balancing_rounds.labels(kind).inc()
             log.info("balancing round started", operation=name, reason=found.reason, bytes=operation.size_bytes)
+
+
+def _last_by_operator(seen: Conditions) -> list[int]:
+    """Returns the revision of the last operation that an operator has started, if there is one."""
+    return [one.revision for one in seen.operations if not one.operation.trigger][-1:]
