@@ -156,6 +156,7 @@ if TYPE_CHECKING:
         TopicTraffic,
     )
     from magnetar.client._admin.transactions import TransactionDescription, TransactionShard
+    from magnetar.client._admin.undo.changes import UndoableChange
     from magnetar.client._admin.undo.topics import RestoredTopic, TopicErasure
     from magnetar.client._admin.undo.window import UndoWindow
     from magnetar.client._schema.registry import RegisteredSchema, SchemaSubject, SubjectDescription
@@ -314,6 +315,7 @@ __all__ = [
     "TransactionShard",
     "TransactionUnknown",
     "UndoWindow",
+    "UndoableChange",
     "__version__",
     "connect",
 ]
@@ -341,6 +343,7 @@ _LAZY_MODULES = (
     "_admin.tier",
     "_admin.traffic",
     "_admin.transactions",
+    "_admin.undo.changes",
     "_admin.undo.topics",
     "_admin.undo.window",
     "_schema.registry",

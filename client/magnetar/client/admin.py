@@ -672,6 +672,7 @@ class Subscriptions(GroupOffsetCalls, ControlCalls):
             request.before_us = to_microseconds(until)
         elif id is not None:
             request.shard_id, request.offset = parsed_id(id).shard, start_position(id).offset
+            request.is_listed = needs_ranges
         elif count is not None:
             request.count = _checked_number("count", count)
         if not dry_run and (count is not None or (until is not None and needs_ranges)):
@@ -684,7 +685,7 @@ class Subscriptions(GroupOffsetCalls, ControlCalls):
             request.ranges.extend(planned.ranges)
             request.dry_run = False
         skipped = await self._call("SkipMessages", request, admin_pb2.SkipMessagesResponse)
-        return skipped.messages, request.ranges if id is None else skipped.ranges
+        return skipped.messages, request.ranges if id is None and not dry_run else skipped.ranges
 
     async def seek(
         self, topic: str, subscription: str, position: Position, *, dry_run: bool = False

@@ -4,19 +4,18 @@ from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
+from magnetar.rpc.offset_ranges import scope_text
 from magnetar.runtime.policies import option_name
 from magnetar.text.format import human_bytes, human_seconds, number_of
-from magnetar.wire.names import restored_name
+from magnetar.wire.names import SCHEDULE_SUFFIX, restored_name
 
 if TYPE_CHECKING:
-    from magnetar.client import TopicDeletion, UndoWindow
+    from magnetar.client import TopicDeletion, UndoableChange, UndoWindow
     from magnetar.client._tooling.admin import UndoPoint
     from magnetar.v1.admin_pb2 import OffsetRange
 
 FILTER_SCOPE: Mapping[str, str] = {"former-filter": ""}
 DELETION_SCOPE: Mapping[str, str] = {"last-positions": ""}
-RANGES_MAX = 256
-"""More ranges would not fit into a link. Without them, a restore also repeats consumed messages, and says so."""
 
 
 def time_text(at: datetime) -> str:
@@ -30,17 +29,29 @@ def deleted_messages(deletion: TopicDeletion) -> str:
 
 def skip_scope(ranges: Sequence[OffsetRange]) -> Mapping[str, str]:
     """Returns the options that limit a restore to the skipped messages."""
-    parts = [
-        f"{one.shard_id}:{one.first_offset}-{one.end_offset - 1}".removesuffix(f"-{one.first_offset}") for one in ranges
-    ]
-    return {"only": ",".join(parts)} if 0 < len(parts) <= RANGES_MAX else {}
+    return {"only": only} if (only := scope_text(ranges)) else {}
 
 
-def seek_scope(position: object) -> Mapping[str, str]:
-    """Returns the options that limit a restore to the shard in which a seek has moved the subscription."""
+def seek_scope(topic: str, position: object) -> Mapping[str, str]:
+    """Returns the options that limit a restore to what a seek has passed, in the shard in which it has moved."""
     from magnetar.client import MessageId
 
-    return {"only": str(position.shard)} if isinstance(position, MessageId) else {}
+    only = {"only": str(position.shard)} if isinstance(position, MessageId) else {}
+    return only if topic.endswith(SCHEDULE_SUFFIX) else {**only, **DELETION_SCOPE}
+
+
+def change_text(change: UndoableChange) -> str:
+    if change.subscription is None:
+        return "the topic was deleted"
+    texts = {"delete": "was deleted", "seek": "was moved", "skip": "skipped messages", "filter": "got another filter"}
+    return f"subscription {change.subscription} {texts.get(change.kind, 'was changed')}"
+
+
+def change_options(change: UndoableChange) -> dict[str, str]:
+    """Returns the options of `topics restore` that undo a listed change. A flag has an empty value."""
+    values = {"at": time_text(change.at), "subscription": change.subscription, "only": change.only}
+    flags = {"former-filter": change.former_filter, "last-positions": change.last_positions, "merge": change.merge}
+    return {name: value for name, value in values.items() if value} | {name: "" for name in flags if flags[name]}
 
 
 def undo_options(
@@ -62,14 +73,16 @@ def undo_command(topic: str, options: Mapping[str, str]) -> str:
 
 
 def policy_advice(topic: str, reset_settings: Mapping[str, str | None]) -> str:
-    """Says how a restored topic gets the policy of its source."""
+    """Names the settings that a restore has reset, and says how the topic gets them back."""
     command = f"magnetar topics policy {topic}"
     for name, value in reset_settings.items():
         command += f" --unset {option_name(name)}" if value is None else f" --{option_name(name)} {value}"
     if "compact" in (reset_settings.get("cleanup") or ""):
         command += " --yes"
-    action = "give it its former policy" if reset_settings else "change that"
-    return f"the topic keeps all messages until you {action} with `{command}`"
+    names = ", ".join(map(option_name, reset_settings))
+    if not names:
+        return f"the topic keeps all messages until you change that with `{command}`"
+    return f"former settings could drop messages, so they are left out: {names}; apply them with `{command}`"
 
 
 def reach_text(window: UndoWindow) -> str:

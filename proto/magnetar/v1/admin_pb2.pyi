@@ -634,7 +634,7 @@ class MessagePlace(_message.Message):
     def __init__(self, subscription: _Optional[str] = ..., state: _Optional[_Union[DeliveryState, str]] = ..., consumer: _Optional[str] = ..., due_us: _Optional[int] = ..., before: _Optional[int] = ...) -> None: ...
 
 class SkipMessagesRequest(_message.Message):
-    __slots__ = ("topic", "subscription", "count", "before_us", "offset", "shard_id", "passed_on", "dry_run", "ranges", "is_original_id")
+    __slots__ = ("topic", "subscription", "count", "before_us", "offset", "shard_id", "passed_on", "dry_run", "ranges", "is_original_id", "is_listed")
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     SUBSCRIPTION_FIELD_NUMBER: _ClassVar[int]
     COUNT_FIELD_NUMBER: _ClassVar[int]
@@ -645,6 +645,7 @@ class SkipMessagesRequest(_message.Message):
     DRY_RUN_FIELD_NUMBER: _ClassVar[int]
     RANGES_FIELD_NUMBER: _ClassVar[int]
     IS_ORIGINAL_ID_FIELD_NUMBER: _ClassVar[int]
+    IS_LISTED_FIELD_NUMBER: _ClassVar[int]
     topic: str
     subscription: str
     count: int
@@ -655,7 +656,8 @@ class SkipMessagesRequest(_message.Message):
     dry_run: bool
     ranges: _containers.RepeatedCompositeFieldContainer[OffsetRange]
     is_original_id: bool
-    def __init__(self, topic: _Optional[str] = ..., subscription: _Optional[str] = ..., count: _Optional[int] = ..., before_us: _Optional[int] = ..., offset: _Optional[int] = ..., shard_id: _Optional[int] = ..., passed_on: bool = ..., dry_run: bool = ..., ranges: _Optional[_Iterable[_Union[OffsetRange, _Mapping]]] = ..., is_original_id: bool = ...) -> None: ...
+    is_listed: bool
+    def __init__(self, topic: _Optional[str] = ..., subscription: _Optional[str] = ..., count: _Optional[int] = ..., before_us: _Optional[int] = ..., offset: _Optional[int] = ..., shard_id: _Optional[int] = ..., passed_on: bool = ..., dry_run: bool = ..., ranges: _Optional[_Iterable[_Union[OffsetRange, _Mapping]]] = ..., is_original_id: bool = ..., is_listed: bool = ...) -> None: ...
 
 class SkipMessagesResponse(_message.Message):
     __slots__ = ("messages", "ranges")

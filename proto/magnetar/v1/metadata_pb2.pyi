@@ -880,7 +880,7 @@ class FormerShard(_message.Message):
     def __init__(self, former_id: _Optional[int] = ..., end_offset: _Optional[int] = ..., shard_id: _Optional[int] = ..., shift: _Optional[int] = ...) -> None: ...
 
 class SubscriptionRecord(_message.Message):
-    __slots__ = ("topic", "name", "subscription_id", "type", "start", "created_us", "layout_epoch", "begun_us", "seeks", "seek_marks", "used_us", "geo", "is_local", "exchange_term", "exchange_revision", "key_order_changes", "is_key_order_protected", "where", "excluded_shards", "may_change_type", "filter_changes", "former_filters", "controls")
+    __slots__ = ("topic", "name", "subscription_id", "type", "start", "created_us", "layout_epoch", "begun_us", "seeks", "seek_marks", "used_us", "geo", "is_local", "exchange_term", "exchange_revision", "key_order_changes", "is_key_order_protected", "where", "excluded_shards", "may_change_type", "filter_changes", "former_filters", "controls", "last_move")
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     SUBSCRIPTION_ID_FIELD_NUMBER: _ClassVar[int]
@@ -904,6 +904,7 @@ class SubscriptionRecord(_message.Message):
     FILTER_CHANGES_FIELD_NUMBER: _ClassVar[int]
     FORMER_FILTERS_FIELD_NUMBER: _ClassVar[int]
     CONTROLS_FIELD_NUMBER: _ClassVar[int]
+    LAST_MOVE_FIELD_NUMBER: _ClassVar[int]
     topic: str
     name: str
     subscription_id: int
@@ -927,7 +928,18 @@ class SubscriptionRecord(_message.Message):
     filter_changes: int
     former_filters: _containers.RepeatedCompositeFieldContainer[FormerFilter]
     controls: DeliveryControls
-    def __init__(self, topic: _Optional[str] = ..., name: _Optional[str] = ..., subscription_id: _Optional[int] = ..., type: _Optional[_Union[SubscriptionType, str]] = ..., start: _Optional[_Union[StartPosition, _Mapping]] = ..., created_us: _Optional[int] = ..., layout_epoch: _Optional[int] = ..., begun_us: _Optional[int] = ..., seeks: _Optional[int] = ..., seek_marks: _Optional[_Iterable[bytes]] = ..., used_us: _Optional[int] = ..., geo: _Optional[_Union[GeoSubscription, _Mapping]] = ..., is_local: bool = ..., exchange_term: _Optional[int] = ..., exchange_revision: _Optional[int] = ..., key_order_changes: _Optional[int] = ..., is_key_order_protected: bool = ..., where: _Optional[_Iterable[_Union[FilterCondition, _Mapping]]] = ..., excluded_shards: _Optional[_Iterable[int]] = ..., may_change_type: bool = ..., filter_changes: _Optional[int] = ..., former_filters: _Optional[_Iterable[_Union[FormerFilter, _Mapping]]] = ..., controls: _Optional[_Union[DeliveryControls, _Mapping]] = ...) -> None: ...
+    last_move: CursorMove
+    def __init__(self, topic: _Optional[str] = ..., name: _Optional[str] = ..., subscription_id: _Optional[int] = ..., type: _Optional[_Union[SubscriptionType, str]] = ..., start: _Optional[_Union[StartPosition, _Mapping]] = ..., created_us: _Optional[int] = ..., layout_epoch: _Optional[int] = ..., begun_us: _Optional[int] = ..., seeks: _Optional[int] = ..., seek_marks: _Optional[_Iterable[bytes]] = ..., used_us: _Optional[int] = ..., geo: _Optional[_Union[GeoSubscription, _Mapping]] = ..., is_local: bool = ..., exchange_term: _Optional[int] = ..., exchange_revision: _Optional[int] = ..., key_order_changes: _Optional[int] = ..., is_key_order_protected: bool = ..., where: _Optional[_Iterable[_Union[FilterCondition, _Mapping]]] = ..., excluded_shards: _Optional[_Iterable[int]] = ..., may_change_type: bool = ..., filter_changes: _Optional[int] = ..., former_filters: _Optional[_Iterable[_Union[FormerFilter, _Mapping]]] = ..., controls: _Optional[_Union[DeliveryControls, _Mapping]] = ..., last_move: _Optional[_Union[CursorMove, _Mapping]] = ...) -> None: ...
+
+class CursorMove(_message.Message):
+    __slots__ = ("time_us", "only", "is_seek")
+    TIME_US_FIELD_NUMBER: _ClassVar[int]
+    ONLY_FIELD_NUMBER: _ClassVar[int]
+    IS_SEEK_FIELD_NUMBER: _ClassVar[int]
+    time_us: int
+    only: str
+    is_seek: bool
+    def __init__(self, time_us: _Optional[int] = ..., only: _Optional[str] = ..., is_seek: bool = ...) -> None: ...
 
 class DeliveryControls(_message.Message):
     __slots__ = ("changes", "paused_us", "paused_until_us", "paused_by", "rate_per_s", "concurrency")

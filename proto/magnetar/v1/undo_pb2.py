@@ -26,7 +26,7 @@ from magnetar.v1 import archive_pb2 as magnetar_dot_v1_dot_archive__pb2
 from magnetar.v1 import metadata_pb2 as magnetar_dot_v1_dot_metadata__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16magnetar/v1/undo.proto\x12\x0bmagnetar.v1\x1a\x19magnetar/v1/archive.proto\x1a\x1amagnetar/v1/metadata.proto\"F\n\x0cUndoSettings\x12\x10\n\x08period_s\x18\x01 \x01(\r\x12\x12\n\ndisk_share\x18\x02 \x01(\x01\x12\x10\n\x08since_us\x18\x03 \x01(\x03\"u\n\x07\x45rasure\x12\x10\n\x08until_us\x18\x01 \x01(\x03\x12\x11\n\tshard_ids\x18\x02 \x03(\x04\x12\x14\n\x0c\x64one_bookies\x18\x03 \x03(\t\x12\x17\n\x0f\x62locked_bookies\x18\x04 \x03(\t\x12\x16\n\x0ewas_replicated\x18\x05 \x01(\x08\"s\n\x14\x43onfigureUndoRequest\x12\x15\n\x08period_s\x18\x01 \x01(\rH\x00\x88\x01\x01\x12\x17\n\ndisk_share\x18\x02 \x01(\x01H\x01\x88\x01\x01\x12\x0f\n\x07\x64ry_run\x18\x03 \x01(\x08\x42\x0b\n\t_period_sB\r\n\x0b_disk_share\"@\n\x15\x43onfigureUndoResponse\x12\'\n\x06window\x18\x01 \x01(\x0b\x32\x17.magnetar.v1.UndoWindow\"^\n\nUndoWindow\x12+\n\x08settings\x18\x01 \x01(\x0b\x32\x19.magnetar.v1.UndoSettings\x12\x0f\n\x07reach_s\x18\x02 \x01(\x01\x12\x12\n\nkept_bytes\x18\x03 \x01(\x04\"P\n\x13\x44\x65scribeUndoRequest\x12\r\n\x05topic\x18\x01 \x01(\t\x12\x16\n\rformer_shards\x18\x88\x04 \x03(\x04\x12\x12\n\tproducers\x18\x89\x04 \x01(\x08\"\xef\x01\n\x14\x44\x65scribeUndoResponse\x12\r\n\x05\x61t_us\x18\x01 \x01(\x03\x12\x17\n\x0erestores_parts\x18\xa4\x03 \x01(\x08\x12\x17\n\x0ekept_bytes_max\x18\xa5\x03 \x01(\x04\x12\x0f\n\x06merges\x18\x88\x04 \x01(\x08\x12+\n\x08restored\x18\x89\x04 \x03(\x0b\x32\x18.magnetar.v1.FormerShard\x12+\n\x07\x64\x65leted\x18\x8a\x04 \x03(\x0b\x32\x19.magnetar.v1.DeletedTopic\x12\x12\n\tproducers\x18\x8b\x04 \x01(\r\x12\x17\n\x0eproducer_names\x18\x8c\x04 \x03(\t\"\xe3\x01\n\x0c\x44\x65letedTopic\x12\r\n\x05\x61t_us\x18\x01 \x01(\x03\x12\x35\n\x06starts\x18\x02 \x03(\x0b\x32%.magnetar.v1.DeletedTopic.StartsEntry\x12\x31\n\x04\x65nds\x18\x03 \x03(\x0b\x32#.magnetar.v1.DeletedTopic.EndsEntry\x1a-\n\x0bStartsEntry\x12\x0b\n\x03key\x18\x01 \x01(\x04\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\x1a+\n\tEndsEntry\x12\x0b\n\x03key\x18\x01 \x01(\x04\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\"\x85\x02\n\x15RestoreTopicAtRequest\x12\x0e\n\x06job_id\x18\x01 \x01(\x0c\x12\r\n\x05topic\x18\x02 \x01(\t\x12\x14\n\x0csource_topic\x18\x03 \x01(\t\x12\r\n\x05\x61t_us\x18\x04 \x01(\x03\x12\x13\n\x0b\x61\x63\x63\x65pt_loss\x18\x05 \x01(\x08\x12\x0f\n\x07\x64ry_run\x18\x06 \x01(\x08\x12\x15\n\x0csubscription\x18\xa4\x03 \x01(\t\x12\x1b\n\x12hide_from_patterns\x18\xa5\x03 \x01(\x08\x12\r\n\x04only\x18\xa6\x03 \x01(\t\x12\x16\n\rformer_filter\x18\xa7\x03 \x01(\x08\x12\x17\n\x0elast_positions\x18\xa8\x03 \x01(\x08\x12\x0e\n\x05merge\x18\x88\x04 \x01(\x08\"D\n\x16RestoreTopicAtResponse\x12*\n\x06report\x18\x01 \x01(\x0b\x32\x1a.magnetar.v1.ArchiveReport\"6\n\x14\x43\x61ncelRestoreRequest\x12\r\n\x05topic\x18\x01 \x01(\t\x12\x0f\n\x07\x64ry_run\x18\x02 \x01(\x08\"\x17\n\x15\x43\x61ncelRestoreResponse\"\\\n\x14RestoreCursorRequest\x12\r\n\x05topic\x18\x01 \x01(\t\x12\x10\n\x08shard_id\x18\x02 \x01(\x04\x12\x11\n\tpassed_on\x18\x03 \x01(\x08\x12\x10\n\x08snapshot\x18\x04 \x01(\x0c\"\x17\n\x15RestoreCursorResponse\"3\n\x11\x45raseTopicRequest\x12\r\n\x05topic\x18\x01 \x01(\t\x12\x0f\n\x07\x64ry_run\x18\x02 \x01(\x08\"5\n\x12\x45raseTopicResponse\x12\x0f\n\x07\x65xisted\x18\x01 \x01(\x08\x12\x0e\n\x06\x63opies\x18\x02 \x03(\t\"\'\n\x16\x44\x65scribeErasureRequest\x12\r\n\x05topic\x18\x01 \x01(\t\"e\n\x17\x44\x65scribeErasureResponse\x12\x14\n\x0crequested_us\x18\x01 \x01(\x03\x12\x0f\n\x07waiting\x18\x02 \x03(\t\x12\x13\n\x0bunreachable\x18\x03 \x03(\t\x12\x0e\n\x06\x63opies\x18\x04 \x03(\tb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16magnetar/v1/undo.proto\x12\x0bmagnetar.v1\x1a\x19magnetar/v1/archive.proto\x1a\x1amagnetar/v1/metadata.proto\"F\n\x0cUndoSettings\x12\x10\n\x08period_s\x18\x01 \x01(\r\x12\x12\n\ndisk_share\x18\x02 \x01(\x01\x12\x10\n\x08since_us\x18\x03 \x01(\x03\"u\n\x07\x45rasure\x12\x10\n\x08until_us\x18\x01 \x01(\x03\x12\x11\n\tshard_ids\x18\x02 \x03(\x04\x12\x14\n\x0c\x64one_bookies\x18\x03 \x03(\t\x12\x17\n\x0f\x62locked_bookies\x18\x04 \x03(\t\x12\x16\n\x0ewas_replicated\x18\x05 \x01(\x08\"s\n\x14\x43onfigureUndoRequest\x12\x15\n\x08period_s\x18\x01 \x01(\rH\x00\x88\x01\x01\x12\x17\n\ndisk_share\x18\x02 \x01(\x01H\x01\x88\x01\x01\x12\x0f\n\x07\x64ry_run\x18\x03 \x01(\x08\x42\x0b\n\t_period_sB\r\n\x0b_disk_share\"@\n\x15\x43onfigureUndoResponse\x12\'\n\x06window\x18\x01 \x01(\x0b\x32\x17.magnetar.v1.UndoWindow\"^\n\nUndoWindow\x12+\n\x08settings\x18\x01 \x01(\x0b\x32\x19.magnetar.v1.UndoSettings\x12\x0f\n\x07reach_s\x18\x02 \x01(\x01\x12\x12\n\nkept_bytes\x18\x03 \x01(\x04\"b\n\x13\x44\x65scribeUndoRequest\x12\r\n\x05topic\x18\x01 \x01(\t\x12\x16\n\rformer_shards\x18\x88\x04 \x03(\x04\x12\x12\n\tproducers\x18\x89\x04 \x01(\x08\x12\x10\n\x07\x63hanges\x18\xe2\x04 \x01(\x08\"\xa0\x02\n\x14\x44\x65scribeUndoResponse\x12\r\n\x05\x61t_us\x18\x01 \x01(\x03\x12\x17\n\x0erestores_parts\x18\xa4\x03 \x01(\x08\x12\x17\n\x0ekept_bytes_max\x18\xa5\x03 \x01(\x04\x12\x0f\n\x06merges\x18\x88\x04 \x01(\x08\x12+\n\x08restored\x18\x89\x04 \x03(\x0b\x32\x18.magnetar.v1.FormerShard\x12+\n\x07\x64\x65leted\x18\x8a\x04 \x03(\x0b\x32\x19.magnetar.v1.DeletedTopic\x12\x12\n\tproducers\x18\x8b\x04 \x01(\r\x12\x17\n\x0eproducer_names\x18\x8c\x04 \x03(\t\x12/\n\x08undoable\x18\xe2\x04 \x01(\x0b\x32\x1c.magnetar.v1.UndoableChanges\"?\n\x0fUndoableChanges\x12,\n\x07\x63hanges\x18\x01 \x03(\x0b\x32\x1b.magnetar.v1.UndoableChange\"\xac\x01\n\x0eUndoableChange\x12\x0c\n\x04kind\x18\x01 \x01(\t\x12\r\n\x05topic\x18\x02 \x01(\t\x12\x14\n\x0csubscription\x18\x03 \x01(\t\x12\x0f\n\x07time_us\x18\x04 \x01(\x03\x12\x10\n\x08until_us\x18\x05 \x01(\x03\x12\x17\n\x0fis_within_reach\x18\x06 \x01(\x08\x12\r\n\x05\x61t_us\x18\x07 \x01(\x03\x12\x0c\n\x04only\x18\x08 \x01(\t\x12\x0e\n\x06merges\x18\t \x01(\x08\"\xe3\x01\n\x0c\x44\x65letedTopic\x12\r\n\x05\x61t_us\x18\x01 \x01(\x03\x12\x35\n\x06starts\x18\x02 \x03(\x0b\x32%.magnetar.v1.DeletedTopic.StartsEntry\x12\x31\n\x04\x65nds\x18\x03 \x03(\x0b\x32#.magnetar.v1.DeletedTopic.EndsEntry\x1a-\n\x0bStartsEntry\x12\x0b\n\x03key\x18\x01 \x01(\x04\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\x1a+\n\tEndsEntry\x12\x0b\n\x03key\x18\x01 \x01(\x04\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\"\x85\x02\n\x15RestoreTopicAtRequest\x12\x0e\n\x06job_id\x18\x01 \x01(\x0c\x12\r\n\x05topic\x18\x02 \x01(\t\x12\x14\n\x0csource_topic\x18\x03 \x01(\t\x12\r\n\x05\x61t_us\x18\x04 \x01(\x03\x12\x13\n\x0b\x61\x63\x63\x65pt_loss\x18\x05 \x01(\x08\x12\x0f\n\x07\x64ry_run\x18\x06 \x01(\x08\x12\x15\n\x0csubscription\x18\xa4\x03 \x01(\t\x12\x1b\n\x12hide_from_patterns\x18\xa5\x03 \x01(\x08\x12\r\n\x04only\x18\xa6\x03 \x01(\t\x12\x16\n\rformer_filter\x18\xa7\x03 \x01(\x08\x12\x17\n\x0elast_positions\x18\xa8\x03 \x01(\x08\x12\x0e\n\x05merge\x18\x88\x04 \x01(\x08\"D\n\x16RestoreTopicAtResponse\x12*\n\x06report\x18\x01 \x01(\x0b\x32\x1a.magnetar.v1.ArchiveReport\"6\n\x14\x43\x61ncelRestoreRequest\x12\r\n\x05topic\x18\x01 \x01(\t\x12\x0f\n\x07\x64ry_run\x18\x02 \x01(\x08\"\x17\n\x15\x43\x61ncelRestoreResponse\"\\\n\x14RestoreCursorRequest\x12\r\n\x05topic\x18\x01 \x01(\t\x12\x10\n\x08shard_id\x18\x02 \x01(\x04\x12\x11\n\tpassed_on\x18\x03 \x01(\x08\x12\x10\n\x08snapshot\x18\x04 \x01(\x0c\"\x17\n\x15RestoreCursorResponse\"3\n\x11\x45raseTopicRequest\x12\r\n\x05topic\x18\x01 \x01(\t\x12\x0f\n\x07\x64ry_run\x18\x02 \x01(\x08\"5\n\x12\x45raseTopicResponse\x12\x0f\n\x07\x65xisted\x18\x01 \x01(\x08\x12\x0e\n\x06\x63opies\x18\x02 \x03(\t\"\'\n\x16\x44\x65scribeErasureRequest\x12\r\n\x05topic\x18\x01 \x01(\t\"e\n\x17\x44\x65scribeErasureResponse\x12\x14\n\x0crequested_us\x18\x01 \x01(\x03\x12\x0f\n\x07waiting\x18\x02 \x03(\t\x12\x13\n\x0bunreachable\x18\x03 \x03(\t\x12\x0e\n\x06\x63opies\x18\x04 \x03(\tb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -48,33 +48,37 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_UNDOWINDOW']._serialized_start=468
   _globals['_UNDOWINDOW']._serialized_end=562
   _globals['_DESCRIBEUNDOREQUEST']._serialized_start=564
-  _globals['_DESCRIBEUNDOREQUEST']._serialized_end=644
-  _globals['_DESCRIBEUNDORESPONSE']._serialized_start=647
-  _globals['_DESCRIBEUNDORESPONSE']._serialized_end=886
-  _globals['_DELETEDTOPIC']._serialized_start=889
-  _globals['_DELETEDTOPIC']._serialized_end=1116
-  _globals['_DELETEDTOPIC_STARTSENTRY']._serialized_start=1026
-  _globals['_DELETEDTOPIC_STARTSENTRY']._serialized_end=1071
-  _globals['_DELETEDTOPIC_ENDSENTRY']._serialized_start=1073
-  _globals['_DELETEDTOPIC_ENDSENTRY']._serialized_end=1116
-  _globals['_RESTORETOPICATREQUEST']._serialized_start=1119
-  _globals['_RESTORETOPICATREQUEST']._serialized_end=1380
-  _globals['_RESTORETOPICATRESPONSE']._serialized_start=1382
-  _globals['_RESTORETOPICATRESPONSE']._serialized_end=1450
-  _globals['_CANCELRESTOREREQUEST']._serialized_start=1452
-  _globals['_CANCELRESTOREREQUEST']._serialized_end=1506
-  _globals['_CANCELRESTORERESPONSE']._serialized_start=1508
-  _globals['_CANCELRESTORERESPONSE']._serialized_end=1531
-  _globals['_RESTORECURSORREQUEST']._serialized_start=1533
-  _globals['_RESTORECURSORREQUEST']._serialized_end=1625
-  _globals['_RESTORECURSORRESPONSE']._serialized_start=1627
-  _globals['_RESTORECURSORRESPONSE']._serialized_end=1650
-  _globals['_ERASETOPICREQUEST']._serialized_start=1652
-  _globals['_ERASETOPICREQUEST']._serialized_end=1703
-  _globals['_ERASETOPICRESPONSE']._serialized_start=1705
-  _globals['_ERASETOPICRESPONSE']._serialized_end=1758
-  _globals['_DESCRIBEERASUREREQUEST']._serialized_start=1760
-  _globals['_DESCRIBEERASUREREQUEST']._serialized_end=1799
-  _globals['_DESCRIBEERASURERESPONSE']._serialized_start=1801
-  _globals['_DESCRIBEERASURERESPONSE']._serialized_end=1902
+  _globals['_DESCRIBEUNDOREQUEST']._serialized_end=662
+  _globals['_DESCRIBEUNDORESPONSE']._serialized_start=665
+  _globals['_DESCRIBEUNDORESPONSE']._serialized_end=953
+  _globals['_UNDOABLECHANGES']._serialized_start=955
+  _globals['_UNDOABLECHANGES']._serialized_end=1018
+  _globals['_UNDOABLECHANGE']._serialized_start=1021
+  _globals['_UNDOABLECHANGE']._serialized_end=1193
+  _globals['_DELETEDTOPIC']._serialized_start=1196
+  _globals['_DELETEDTOPIC']._serialized_end=1423
+  _globals['_DELETEDTOPIC_STARTSENTRY']._serialized_start=1333
+  _globals['_DELETEDTOPIC_STARTSENTRY']._serialized_end=1378
+  _globals['_DELETEDTOPIC_ENDSENTRY']._serialized_start=1380
+  _globals['_DELETEDTOPIC_ENDSENTRY']._serialized_end=1423
+  _globals['_RESTORETOPICATREQUEST']._serialized_start=1426
+  _globals['_RESTORETOPICATREQUEST']._serialized_end=1687
+  _globals['_RESTORETOPICATRESPONSE']._serialized_start=1689
+  _globals['_RESTORETOPICATRESPONSE']._serialized_end=1757
+  _globals['_CANCELRESTOREREQUEST']._serialized_start=1759
+  _globals['_CANCELRESTOREREQUEST']._serialized_end=1813
+  _globals['_CANCELRESTORERESPONSE']._serialized_start=1815
+  _globals['_CANCELRESTORERESPONSE']._serialized_end=1838
+  _globals['_RESTORECURSORREQUEST']._serialized_start=1840
+  _globals['_RESTORECURSORREQUEST']._serialized_end=1932
+  _globals['_RESTORECURSORRESPONSE']._serialized_start=1934
+  _globals['_RESTORECURSORRESPONSE']._serialized_end=1957
+  _globals['_ERASETOPICREQUEST']._serialized_start=1959
+  _globals['_ERASETOPICREQUEST']._serialized_end=2010
+  _globals['_ERASETOPICRESPONSE']._serialized_start=2012
+  _globals['_ERASETOPICRESPONSE']._serialized_end=2065
+  _globals['_DESCRIBEERASUREREQUEST']._serialized_start=2067
+  _globals['_DESCRIBEERASUREREQUEST']._serialized_end=2106
+  _globals['_DESCRIBEERASURERESPONSE']._serialized_start=2108
+  _globals['_DESCRIBEERASURERESPONSE']._serialized_end=2209
 # @@protoc_insertion_point(module_scope)

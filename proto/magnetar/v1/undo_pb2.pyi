@@ -59,17 +59,19 @@ class UndoWindow(_message.Message):
     def __init__(self, settings: _Optional[_Union[UndoSettings, _Mapping]] = ..., reach_s: _Optional[float] = ..., kept_bytes: _Optional[int] = ...) -> None: ...
 
 class DescribeUndoRequest(_message.Message):
-    __slots__ = ("topic", "former_shards", "producers")
+    __slots__ = ("topic", "former_shards", "producers", "changes")
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     FORMER_SHARDS_FIELD_NUMBER: _ClassVar[int]
     PRODUCERS_FIELD_NUMBER: _ClassVar[int]
+    CHANGES_FIELD_NUMBER: _ClassVar[int]
     topic: str
     former_shards: _containers.RepeatedScalarFieldContainer[int]
     producers: bool
-    def __init__(self, topic: _Optional[str] = ..., former_shards: _Optional[_Iterable[int]] = ..., producers: bool = ...) -> None: ...
+    changes: bool
+    def __init__(self, topic: _Optional[str] = ..., former_shards: _Optional[_Iterable[int]] = ..., producers: bool = ..., changes: bool = ...) -> None: ...
 
 class DescribeUndoResponse(_message.Message):
-    __slots__ = ("at_us", "restores_parts", "kept_bytes_max", "merges", "restored", "deleted", "producers", "producer_names")
+    __slots__ = ("at_us", "restores_parts", "kept_bytes_max", "merges", "restored", "deleted", "producers", "producer_names", "undoable")
     AT_US_FIELD_NUMBER: _ClassVar[int]
     RESTORES_PARTS_FIELD_NUMBER: _ClassVar[int]
     KEPT_BYTES_MAX_FIELD_NUMBER: _ClassVar[int]
@@ -78,6 +80,7 @@ class DescribeUndoResponse(_message.Message):
     DELETED_FIELD_NUMBER: _ClassVar[int]
     PRODUCERS_FIELD_NUMBER: _ClassVar[int]
     PRODUCER_NAMES_FIELD_NUMBER: _ClassVar[int]
+    UNDOABLE_FIELD_NUMBER: _ClassVar[int]
     at_us: int
     restores_parts: bool
     kept_bytes_max: int
@@ -86,7 +89,36 @@ class DescribeUndoResponse(_message.Message):
     deleted: _containers.RepeatedCompositeFieldContainer[DeletedTopic]
     producers: int
     producer_names: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, at_us: _Optional[int] = ..., restores_parts: bool = ..., kept_bytes_max: _Optional[int] = ..., merges: bool = ..., restored: _Optional[_Iterable[_Union[_metadata_pb2.FormerShard, _Mapping]]] = ..., deleted: _Optional[_Iterable[_Union[DeletedTopic, _Mapping]]] = ..., producers: _Optional[int] = ..., producer_names: _Optional[_Iterable[str]] = ...) -> None: ...
+    undoable: UndoableChanges
+    def __init__(self, at_us: _Optional[int] = ..., restores_parts: bool = ..., kept_bytes_max: _Optional[int] = ..., merges: bool = ..., restored: _Optional[_Iterable[_Union[_metadata_pb2.FormerShard, _Mapping]]] = ..., deleted: _Optional[_Iterable[_Union[DeletedTopic, _Mapping]]] = ..., producers: _Optional[int] = ..., producer_names: _Optional[_Iterable[str]] = ..., undoable: _Optional[_Union[UndoableChanges, _Mapping]] = ...) -> None: ...
+
+class UndoableChanges(_message.Message):
+    __slots__ = ("changes",)
+    CHANGES_FIELD_NUMBER: _ClassVar[int]
+    changes: _containers.RepeatedCompositeFieldContainer[UndoableChange]
+    def __init__(self, changes: _Optional[_Iterable[_Union[UndoableChange, _Mapping]]] = ...) -> None: ...
+
+class UndoableChange(_message.Message):
+    __slots__ = ("kind", "topic", "subscription", "time_us", "until_us", "is_within_reach", "at_us", "only", "merges")
+    KIND_FIELD_NUMBER: _ClassVar[int]
+    TOPIC_FIELD_NUMBER: _ClassVar[int]
+    SUBSCRIPTION_FIELD_NUMBER: _ClassVar[int]
+    TIME_US_FIELD_NUMBER: _ClassVar[int]
+    UNTIL_US_FIELD_NUMBER: _ClassVar[int]
+    IS_WITHIN_REACH_FIELD_NUMBER: _ClassVar[int]
+    AT_US_FIELD_NUMBER: _ClassVar[int]
+    ONLY_FIELD_NUMBER: _ClassVar[int]
+    MERGES_FIELD_NUMBER: _ClassVar[int]
+    kind: str
+    topic: str
+    subscription: str
+    time_us: int
+    until_us: int
+    is_within_reach: bool
+    at_us: int
+    only: str
+    merges: bool
+    def __init__(self, kind: _Optional[str] = ..., topic: _Optional[str] = ..., subscription: _Optional[str] = ..., time_us: _Optional[int] = ..., until_us: _Optional[int] = ..., is_within_reach: bool = ..., at_us: _Optional[int] = ..., only: _Optional[str] = ..., merges: bool = ...) -> None: ...
 
 class DeletedTopic(_message.Message):
     __slots__ = ("at_us", "starts", "ends")

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Callable, Collection
+from contextlib import suppress
 from dataclasses import replace
 from weakref import WeakValueDictionary
 
@@ -18,23 +19,34 @@ from magnetar.catalog.shard_history import why_foreign
 from magnetar.catalog.topic_cache import CAS_ATTEMPTS, TopicCache
 from magnetar.catalog.updates import RecordUpdater
 from magnetar.metadata import listing
+from magnetar.metadata.cluster.feature_level import feature_blocker
 from magnetar.metadata.cluster.ids import IdBlocks
 from magnetar.metadata.cluster.linearizable import compare_with_present, read_present
 from magnetar.metadata.model.codec import decode_subscription, encode_subscription
 from magnetar.metadata.model.keyspace import COUNTER_SUBSCRIPTION, Keyspace
-from magnetar.metadata.model.records import AtOffsets, StartPosition, SubscriptionRecord, SubscriptionType, TopicPurpose
+from magnetar.metadata.model.levels import SAFE_DEFAULTS
+from magnetar.metadata.model.records import (
+    AtOffsets,
+    CursorMove,
+    StartPosition,
+    SubscriptionRecord,
+    SubscriptionType,
+    TopicPurpose,
+)
 from magnetar.metadata.store import Compare, MetadataStore, MetadataUnavailable, Put, absent, exists, unchanged
 from magnetar.metadata.txns.subscriptions import seek_txn, sought
 from magnetar.node.rpc import RpcError, invalid_argument
 from magnetar.v1 import common_pb2, metadata_pb2
 from magnetar.wire.filters import Filter, InvalidFilter, covers, filter_from_messages, filter_text
-from magnetar.wire.names import is_hidden
+from magnetar.wire.names import REDRIVE, SCHEDULE_SUFFIX, is_hidden
 
 FIRST_EPOCH = 1
 """The layout epoch of a topic that was never resharded.
 
 Subscription records omit this value, as the records of older releases do.
 """
+
+NOTE_S = 2.0
 
 
 class _Amendment:
@@ -306,6 +318,22 @@ class SubscriptionRecords:
             if dry_run or (await self._store.txn(compares, [Put(key, encode_subscription(changed))])).succeeded:
                 return record.where
         raise too_many_changes("subscription", name)
+
+    async def note_move(self, record: SubscriptionRecord, only: str, *, is_seek: bool) -> None:
+        """Notes a skip, or a seek in single shards, so that the history of the record lists it for undo.
+
+        It never fails, because the move has been made. Redrives and cancellations skip message by message, and are not
+        noted.
+        """
+        if is_hidden(record.name) or record.name == REDRIVE or record.topic.endswith(SCHEDULE_SUFFIX):
+            return
+        move = CursorMove(self._now_us(), only, is_seek)
+        with suppress(TimeoutError, MetadataUnavailable, RpcError):
+            async with asyncio.timeout(NOTE_S):
+                if not await feature_blocker(self._store, self._keyspace, SAFE_DEFAULTS):
+                    await self._update(
+                        record.topic, record.name, record.subscription_id, lambda one: replace(one, last_move=move)
+                    )
 
     async def change_controls(
         self, record: SubscriptionRecord, change: Callable[[SubscriptionRecord], SubscriptionRecord]

@@ -4,6 +4,7 @@ A GET request changes nothing in the cluster. It opens idle shards only to read 
 """
 
 from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import replace
 from urllib.parse import urlencode
 
 from starlette.applications import Starlette
@@ -15,7 +16,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from magnetar.client import Client
 from magnetar.console.data.downloads import limit_downloads
 from magnetar.console.data.history import TrafficHistory
-from magnetar.console.data.query_cache import ClusterAccess, QueryCache
+from magnetar.console.data.query_cache import ClusterAccess, QueryCache, responses_used
 from magnetar.console.http.permissions import Permissions
 from magnetar.console.http.site import Site
 from magnetar.console.rendering import rendered, static_files
@@ -25,6 +26,8 @@ from magnetar.console.routes.live import LivePages
 from magnetar.console.routes.messages import MessagePages
 from magnetar.console.routes.pipelines import PipelinePages
 from magnetar.console.routes.request import QUERY_LENGTH_MAX, PageOf
+from magnetar.console.views.staleness import staleness
+from magnetar.console.views.undo import UNDO_PATH
 from magnetar.console.widgets.page import Page, message_path
 from magnetar.text.position import message_id
 
@@ -43,6 +46,7 @@ TOPIC_NAVIGATION = (
     ("Consumer groups", "/groups"),
     ("Schemas", "/schemas"),
     ("Pipelines", "/pipelines"),
+    ("Undo", UNDO_PATH),
 )
 NAVIGATION = (("Cluster", "/"), *TOPIC_NAVIGATION, ("Storage", "/storage"), ("Brokers", "/brokers"), ("Geo", "/geo"))
 
@@ -80,15 +84,22 @@ def pages_of(
 
     def shown(page_of: PageOf) -> Callable[[Request], Awaitable[Response]]:
         async def response(request: Request) -> Response:
-            return rendered(request, await page_of(request), navigation, token=changes.token, user=user)
+            with responses_used() as used:
+                page = await page_of(request)
+            page = replace(page, staleness=staleness(used))
+            return rendered(request, page, navigation, token=changes.token, user=user)
 
         return response
+
+    async def not_found(request: Request, _error: Exception | None = None) -> Response:
+        page = Page("Page not found", "The console has no page at this address", is_live=False)
+        return rendered(request, page, navigation, user=user, status=404)
 
     def changing(changes_of: ChangesOf) -> Callable[[Request], Awaitable[Response]]:
         async def response(request: Request) -> Response:
             change = changes_of(request).get(request.path_params["change"])
             if change is None:
-                return PlainTextResponse("there is no such page\n", 404)
+                return await not_found(request)
             if request.method != "POST":
                 found: Page | Response = await changes.show(request, change)
             else:
@@ -120,7 +131,7 @@ def pages_of(
         "/messages/{id}/payload": messages.payload,
     }
     routes += [Route(path, limit_downloads(shared.downloads, of), methods=["GET"]) for path, of in files.items()]
-    return Starlette(routes=[*routes, Mount("/static", static_files())])
+    return Starlette(routes=[*routes, Mount("/static", static_files())], exception_handlers={404: not_found})
 
 
 async def search(request: Request) -> Response:

@@ -1,6 +1,8 @@
 """Renders pages as HTML, using one template for all pages."""
 
-from collections.abc import Sequence
+import zlib
+from collections import Counter
+from collections.abc import Callable, Sequence
 from functools import cache
 from pathlib import Path
 from urllib.parse import quote
@@ -10,7 +12,7 @@ from starlette.requests import Request
 from starlette.responses import HTMLResponse, Response
 from starlette.staticfiles import StaticFiles
 
-from magnetar.console.widgets.page import Page
+from magnetar.console.widgets.page import Page, pieces
 from magnetar.text.format import printable, printable_lines
 
 FOLDER = Path(__file__).parent
@@ -48,8 +50,21 @@ def rendered(
         pages=navigation,
         token=token,
         user=user,
+        key=_keys(),
     )
     return HTMLResponse(shown, status)
+
+
+def _keys() -> Callable[..., str]:
+    """Returns a function that derives an element's id from what identifies it. The ids of one page are distinct."""
+    used = Counter[int]()
+
+    def key(*parts: object) -> str:
+        digest = zlib.crc32(ascii(parts).encode())
+        used[digest] += 1
+        return f"k{digest:x}-{used[digest]}"
+
+    return key
 
 
 def static_files() -> StaticFiles:
@@ -63,4 +78,5 @@ def _template() -> Template:
     )
     templates.filters["visible"] = printable
     templates.filters["lines"] = printable_lines
+    templates.filters["pieces"] = pieces
     return templates.get_template("page.html")

@@ -103,6 +103,7 @@ async def test_every_later_topic_is_included_with_its_schedule(cluster):
 @pytest.mark.parametrize("name", [None, "loader"])
 async def test_clients_that_keep_running_lose_and_repeat_nothing_that_they_publish(cluster, name):
     await cluster.admin.topics.create("t", shards=2)
+    await cluster.admin.topics.policy("t", retention="1d")
     await cluster.admin.subscriptions.create("t", "s")
     await cluster.send("t", range(-5, 0), key="k")
     at, received, sent = await delete(cluster), [], []

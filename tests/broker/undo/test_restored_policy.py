@@ -34,7 +34,7 @@ async def test_every_setting_is_kept_or_reported(cluster, tmp_path, command):
     if command == "tier":
         found, reset = await admin.tier.restore(archive, TOPIC, as_topic="u"), RESET | {"replicas", "racks"}
     else:
-        found, reset = await admin.topics.restore(TOPIC, await cluster.moment(), as_topic="u"), RESET
+        found, reset = await admin.topics.restore(TOPIC, await cluster.moment(), as_topic="u"), set()
     assert found.reset_settings == {name: str(SETTINGS[name]) for name in reset}
     after = await admin.topics.policy("u")
     kept = {
@@ -42,3 +42,45 @@ async def test_every_setting_is_kept_or_reported(cluster, tmp_path, command):
     }
     assert kept == POLICIES.keys() - reset
     assert (await admin.topics.erase(TOPIC, dry_run=True)).copies[0].startswith("public/default/u ")
+
+
+@pytest.mark.parametrize(
+    ("policy", "is_consumed", "reset"),
+    [
+        ({"retention": "7d", "ttl": "1d", "retention_bytes": 10**6}, True, set()),
+        ({"retention": "100s"}, True, {"retention"}),
+        ({"retention": "100s", "retention_bytes": 1}, False, {"retention", "retention_bytes"}),
+        ({"retention": "7d", "retention_bytes": 1}, True, {"retention_bytes"}),
+        ({"retention": "7d", "ttl": "100s", "cleanup": "compact,delete"}, False, {"ttl", "cleanup"}),
+        ({"retention": "7d", "quota_bytes": 1, "quota_action": "drop-oldest"}, False, {"quota_bytes"}),
+    ],
+)
+async def test_only_the_settings_that_would_drop_a_message_are_reset(cluster, policy, is_consumed, reset):
+    topics = cluster.admin.topics
+    await topics.create("t")
+    await topics.policy("t", retention="7d")
+    await cluster.admin.subscriptions.create("t", "s", type="queue")
+    await cluster.send("t", range(3))
+    if is_consumed:
+        await cluster.backlog("t", "s", 3)
+    before = await topics.policy("t", **policy)
+    at = await cluster.moment()
+    planned = await topics.restore("t", at, as_topic="u", dry_run=True)
+    found, after = await topics.restore("t", at, as_topic="u"), await topics.policy("u")
+    assert planned.reset_settings.keys() == found.reset_settings.keys() == reset
+    assert {name for name in RESET if getattr(after, name) != getattr(before, name)} == reset
+    await cluster.roll("u")
+    await cluster.rounds()
+    assert await cluster.numbers("u") == list(range(3 - found.messages, 3))
+
+
+async def test_a_short_retention_returns_with_a_topic_whose_messages_all_wait_for_a_subscription(cluster):
+    topics = cluster.admin.topics
+    await topics.create("t")
+    await topics.policy("t", retention="1s")
+    await cluster.admin.subscriptions.create("t", "s", type="queue")
+    await cluster.send("t", range(3))
+    at = await cluster.moment()
+    await topics.delete("t")
+    assert (await topics.restore("t", at)).reset_settings == {}
+    assert ((await topics.policy("t")).retention.seconds, await cluster.backlog("t", "s", 3)) == (1, [0, 1, 2])

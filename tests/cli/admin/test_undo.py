@@ -50,6 +50,10 @@ def test_the_printed_line_undoes_a_command(cluster, mistake):
     assert "undo" not in cluster.call(*words, "--dry-run").err
     undo = cluster.call(*words).err.partition("to undo this, run: magnetar ")[2].splitlines()[0].split()
     assert "nothing was changed" in cluster.call(*undo, "--dry-run").err
+    if "policy" not in words:
+        [listed] = json.loads(cluster.call("topics", "undoable", topic, "--output", "json").out)
+        assert listed["command"] in cluster.call("topics", "undoable").out
+        assert "nothing was changed" in cluster.call(*listed["command"].split()[1:], "--dry-run").err
     restored = json.loads(cluster.call(*undo, "--output", "json").out)
     assert (restored["messages"], restored["subscriptions"]) == (2, ["s"])
     described = json.loads(cluster.call("subscriptions", "describe", restored["topic"], "s", "--output", "json").out)
@@ -136,7 +140,7 @@ def test_a_restore_prints_the_command_for_the_former_policy(cluster):
         "2d",
     )
     before = cluster.call("topics", "policy", "ruled", *settings, "--yes").out
-    time.sleep(1.5)  # The printed time is a second before the deletion.
+    cluster.call("produce", "ruled", "--key", "k", "-m", "compaction could drop this")
     undo = cluster.call("topics", "delete", "ruled").err.partition("run: magnetar ")[2].split()
     command = cluster.call(*undo).err.split("`")[1].split()[1:]
     assert cluster.call(*command, "--yes").out == before != ""

@@ -83,7 +83,7 @@ async def test_a_change_does_what_its_preview_showed(browser: httpx.AsyncClient,
     planned = await browser.post(path, data={**forms_of(await browser.get(path))[0], "count": "2"}, headers=HERE)
     assert await client.admin.subscriptions.skip("orders", "mailer", count=2) == 2
     late = await browser.post(path, data=forms_of(planned)[-1], headers=HERE)
-    assert "messages were acknowledged since the preview" in main_text(late)
+    assert "mailer has skipped 0 messages" in main_text(late)
     assert await waiting(client) == 3
 
 

@@ -68,6 +68,8 @@ async def test_the_link_restores_only_what_the_subscription_has_missed(cluster, 
     done = await browser.post(path, data=forms_of(planned)[-1], headers=HERE)
     consumed = await cluster.backlog("t", "s", 14)
     [link] = re.findall(r'href="/topics/change/restore\?([^"]*)"', done.text)
-    planned, _ = await change(browser, "/topics/change/restore", **dict(parse_qsl(unescape(link))))
+    query = unescape(link).partition("#")[0]
+    planned, done = await change(browser, "/topics/change/restore", **dict(parse_qsl(query)))
+    assert "t-s-restored was created" in done, (planned, done)
     assert ("--former-filter" if mistake == "filter" else "--only") in planned
     assert sorted(consumed + await cluster.backlog("t-s-restored", "s", 1)) == list(range(15))

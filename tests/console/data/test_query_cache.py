@@ -83,16 +83,19 @@ async def test_a_recent_error_of_the_metadata_store_explains_other_timeouts() ->
     assert (await responses.get("q", query)).problem == "no response"
 
 
-async def test_an_error_leaves_the_last_answer() -> None:
+async def test_an_error_leaves_the_last_answer_unless_its_subject_is_gone() -> None:
     query, clock = Question(), Clock(100.0, 0.0)
     responses = QueryCache(5.0, clock)
     await responses.get("q", query)
+    query.error = ClusterUnavailable("no response")
+    clock.now += 3.0
+    assert await responses.get("q", query) == Seen(1, "no response", 3.0)
     query.error = TopicNotFound("the topic does not exist")
     clock.now += 3.0
-    assert await responses.get("q", query) == Seen(1, "the topic does not exist", 3.0)
+    assert await responses.get("q", query) == Seen(None, "the topic does not exist")
     query.error = None
     clock.now += RETRY_S
-    assert await responses.get("q", query, every_s=30.0) == Seen(3), "names of topics are not missing for 30 s"
+    assert await responses.get("q", query, every_s=30.0) == Seen(4), "names of topics are not missing for 30 s"
     silent = Question()
     silent.may_response.clear()
     assert (await QueryCache(0.01).get("q", silent)).problem == "the cluster did not respond within 0.01 s"

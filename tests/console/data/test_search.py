@@ -6,7 +6,8 @@ import pytest
 
 from magnetar.client import MessageId
 from magnetar.console.data.decoding import SHOWN_BYTES_MAX, decoded
-from magnetar.console.data.search import SHOWN_MAX, WINDOW_BYTES, Filter, FoundMessage, Left, Range, Search, left_of
+from magnetar.console.data.filter import Filter
+from magnetar.console.data.search import SHOWN_MAX, WINDOW_BYTES, FoundMessage, Left, Range, Search, left_of
 
 BYTES_MAX = 64 << 20
 WHOLE: Left = {1: Range(100, 1100), 2: Range(0, 30), 3: Range(5, 5)}
@@ -62,15 +63,17 @@ def test_a_place_that_no_search_gave_is_refused(rest: str) -> None:
 
 def test_a_text_is_found_although_json_has_escaped_it() -> None:
     payload = rb'{"name": "Zo\u00eb \ud83d\ude00"}'
-    assert [Filter(contains=text).matches(None, payload) for text in ("Zoë", "😀", "Zoé")] == [True, True, False]
+    assert [Filter(contains=text).has_text(payload) for text in ("Zoë", "😀", "Zoé")] == [True, True, False]
 
 
 def test_a_filter_takes_keys_and_texts_as_they_are() -> None:
-    assert Filter().matches(None, b"")
-    assert Filter("a", "é").matches("a", "café".encode())
-    assert not Filter("a").matches(None, b"a")
-    assert not Filter("", "x").matches("x", b"")
-    assert not Filter("", "\ud800").matches("x", b"")
+    assert Filter().has_key(None)
+    assert Filter().has_text(b"")
+    assert Filter(contains="é").has_text("café".encode())
+    assert not Filter("a").has_key(None)
+    assert not Filter(contains="\ud800").has_text(b"")
+    assert [Filter(contains="20", is_hex=is_hex).has_text(b"a b") for is_hex in (False, True)] == [False, True]
+    assert Filter(contains='"n": 1').has_text(b"\0\2", b'{"n":1}')
 
 
 @pytest.mark.parametrize(

@@ -147,7 +147,7 @@ async def test_a_search_by_fields_and_properties_continues_after_its_limit(
     assert ["Some messages were left out" in page.text for page in pages] == [True, False, False]
     download = await browser.get(f"{MESSAGES}/download", params={**query, "from": str(ids[100])})
     assert [json.loads(line)["id"] for line in download.text.splitlines()] == wanted[-3:]
-    assert "must be NAME=VALUE" in await text_of(browser, MESSAGES, fields="user.id")
+    assert "a condition must be" in await text_of(browser, MESSAGES, fields="user.id")
 
 
 async def test_a_message_is_found_by_its_id(browser: httpx.AsyncClient, client: Client) -> None:

@@ -45,7 +45,7 @@ async def test_problems_come_first_with_commands_to_copy(
     response = (await browser.get("/")).text
     assert response.index("<strong>Problem</strong>") < response.index("Brokers</h2>")
     assert response.index("Bookie bookie2 is down.") < response.index("Storage</h2>") < response.index("Busiest")
-    assert "<code>magnetar cluster repair --on</code>" in response
+    assert ">magnetar cluster repair --on</code>" in response
 
 
 async def test_a_disk_that_fills_comes_first_with_what_keeps_its_space(

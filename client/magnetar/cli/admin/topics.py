@@ -9,7 +9,6 @@ import typer
 
 from magnetar.cli.admin import compact, policies, redrive, reshard
 from magnetar.cli.admin.undo import erasure, restore
-from magnetar.cli.admin.undo.users import users_of
 from magnetar.cli.framework.command import (
     DEFAULT_SERVER,
     DEFAULT_TIMEOUT_S,
@@ -25,6 +24,7 @@ from magnetar.cli.framework.command import (
 from magnetar.cli.framework.output import Counted, Size, emit_facts, emit_json, emit_table, human_bytes, note, plain
 from magnetar.cli.framework.undo_hint import UndoHint
 from magnetar.text.shards import stalled_shards
+from magnetar.text.topic_users import users_of
 from magnetar.text.undo import deleted_messages
 
 if TYPE_CHECKING:
@@ -344,5 +344,6 @@ def _count(number: int, noun: str) -> str:
 
 
 app.command("restore")(restore.restore)
+app.command("undoable")(restore.undoable)
 app.command("cancel-restore")(restore.cancel_restore)
 app.command("erasure")(erasure.erasure)

@@ -37,7 +37,9 @@ NEEDED = ("jinja2", "starlette", "uvicorn")
 class EmbeddedConsole:
     """A console embedded in a server process. The server runs even if the console cannot start."""
 
-    def __init__(self) -> None:
+    def __init__(self, port: int | None = None) -> None:
+        """Without a port, the console uses the usual one, or a free one if that is taken."""
+        self._port = port
         self._web: ConsoleServer | None = None
 
     def start(self, server: str, data_dir: Path) -> None:
@@ -46,7 +48,13 @@ class EmbeddedConsole:
         if missing:
             note(f"magnetar standalone: {server_missing(ModuleNotFoundError(name=missing[0]), 'console')}")
             return
-        web = ConsoleServer(server, or_any_port=True, tls=False, data_dir=data_dir)
+        web = ConsoleServer(
+            server,
+            PORT if self._port is None else self._port,
+            or_any_port=self._port is None,
+            tls=False,
+            data_dir=data_dir,
+        )
         try:
             address = web.start()
         except OSError as error:

@@ -90,6 +90,9 @@ ConsoleOption = Annotated[
         help="Serve the web console on this machine. Default: yes, except in secure mode or with JSON output."
     ),
 ]
+ConsolePortOption = Annotated[
+    int | None, typer.Option(min=0, max=65535, help="The console's port at 127.0.0.1. Default: 7640, or a free port.")
+]
 GatewayOption = Annotated[
     bool | None,
     typer.Option(help="Serve the HTTP and gRPC gateway. Default: yes, but with JSON output only with --gateway-port."),
@@ -133,6 +136,7 @@ def standalone(
     insecure: InsecureOption = False,
     drill: DrillOption = False,
     console: ConsoleOption = None,
+    console_port: ConsolePortOption = None,
     gateway: GatewayOption = None,
     gateway_port: GatewayPortOption = None,
     allow_host: HostsOption = None,
@@ -154,7 +158,9 @@ def standalone(
     if gateway is None:
         gateway = output is Output.table or gateway_port is not None
     hosts = [*(allow_host or ()), *(name.lower() for name in (host, (advertise or "").rpartition(":")[0]) if name)]
-    embedded_console = EmbeddedConsole()
+    if console is None and console_port is not None:
+        console = True
+    embedded_console = EmbeddedConsole(console_port)
     embedded_gateway = EmbeddedGateway(host, gateway_port, hosts, allow_origin or [])
 
     if gateway:

@@ -1,6 +1,6 @@
 """Administrative calls and results that the public API does not export."""
 
-from collections.abc import Sequence
+from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
 from datetime import datetime
 
 from magnetar.client._admin.access import AccessAction, collecting_warnings
@@ -18,6 +18,7 @@ from magnetar.client._admin.undo.topics import (
     describe_former_shards,
     undo_point_if_known,
 )
+from magnetar.client._core.dead_letters import REASON, SUBSCRIPTION, TOPIC
 from magnetar.client._core.names import full_topic
 from magnetar.client.client import Client
 from magnetar.client.message import Message
@@ -29,6 +30,8 @@ from magnetar.v1.admin_pb2 import (
     OffsetRange,
     PeekSubscriptionRequest,
     PeekSubscriptionResponse,
+    SkipMessagesRequest,
+    SkipMessagesResponse,
 )
 
 __all__ = [
@@ -45,6 +48,7 @@ __all__ = [
     "connected_producers",
     "create_local_subscription",
     "create_on_first_use",
+    "dead_letter_origin",
     "describe_former_shards",
     "drops_once_subscribed",
     "first_unacknowledged",
@@ -54,6 +58,8 @@ __all__ = [
     "location_of",
     "policy_values",
     "skip_messages",
+    "skip_ranges",
+    "unacknowledged",
     "undo_point_if_known",
 ]
 
@@ -85,6 +91,34 @@ async def skip_messages(
 ) -> tuple[int, Sequence[OffsetRange]]:
     """Like `admin.subscriptions.skip`, but also returns the ranges of offsets that the call selected."""
     return await client.admin.subscriptions._skip(topic, subscription, count, until, id, dry_run=dry_run)
+
+
+async def skip_ranges(
+    client: Client, topic: str, subscription: str, ranges: Iterable[tuple[int, int, int]]
+) -> tuple[int, Sequence[OffsetRange]]:
+    """Like `skip_messages`, for the ranges of a dry run. Each has a shard, a first offset and an end offset."""
+    request = SkipMessagesRequest(topic=full_topic(topic), subscription=subscription)
+    for shard, first, end in ranges:
+        request.ranges.add(shard_id=shard, first_offset=first, end_offset=end)
+    skipped = await client.admin.subscriptions._call("SkipMessages", request, SkipMessagesResponse)
+    return skipped.messages, skipped.ranges
+
+
+async def unacknowledged(client: Client, topic: str, subscription: str) -> AsyncGenerator[Message]:
+    """Like `admin.subscriptions.peek`, but holds only one response in memory."""
+    request, has_more = PeekSubscriptionRequest(topic=topic, subscription=subscription), True
+    while has_more:
+        page = await client.admin.subscriptions._ask("PeekSubscription", request, PeekSubscriptionResponse)
+        has_more = page.more and bool(page.batches)
+        for batch in page.batches:
+            for one in peeked_messages(topic, batch):
+                request.shard_id, request.first_offset = batch.shard_id, (one.message.id.offset or 0) + 1
+                yield one.message
+
+
+def dead_letter_origin(properties: Mapping[str, str]) -> tuple[str, str, str]:
+    """Returns the topic and the subscription in which a dead letter has failed, and why. Other messages have none."""
+    return properties.get(TOPIC, ""), properties.get(SUBSCRIPTION, ""), properties.get(REASON, "")
 
 
 async def aborted_ranges(

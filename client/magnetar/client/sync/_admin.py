@@ -32,6 +32,7 @@ class Topics(Facade[aio_admin.Topics]):
     redrive = blocking(aio_admin.Topics.redrive)
     compact = blocking(aio_admin.Topics.compact)
     restore = blocking(aio_admin.Topics.restore)
+    undoable = blocking(aio_admin.Topics.undoable)
     cancel_restore = blocking(aio_admin.Topics.cancel_restore)
     undo_time = blocking(aio_admin.Topics.undo_time)
     erase = blocking(aio_admin.Topics.erase)

@@ -38,6 +38,7 @@ from magnetar.metadata.model.records import (
     CopyOperation,
     CopyReason,
     CopyTask,
+    CursorMove,
     Drain,
     Drained,
     Exchange,
@@ -924,12 +925,14 @@ def encode_subscription(record: SubscriptionRecord) -> bytes:
         filter_changes=record.filter_changes,
         former_filters=[{"where": filter_to_messages(one)} for one in record.former_filters],
         controls=controls_to_message(record.controls),
+        last_move=None if record.last_move is None else asdict(record.last_move),
     ).SerializeToString(deterministic=True)
 
 
 def decode_subscription(data: bytes) -> SubscriptionRecord:
     message = parse_record(pb.SubscriptionRecord, data)
     _check(message.topic != "" and message.name != "", "SubscriptionRecord", "no name")
+    move = message.last_move
     return SubscriptionRecord(
         topic=message.topic,
         name=message.name,
@@ -953,6 +956,7 @@ def decode_subscription(data: bytes) -> SubscriptionRecord:
         filter_changes=message.filter_changes,
         former_filters=tuple(_stored_filter(one.where) for one in message.former_filters),
         controls=controls_from_message(message.controls),
+        last_move=CursorMove(move.time_us, move.only, move.is_seek) if move.only else None,
     )
 
 

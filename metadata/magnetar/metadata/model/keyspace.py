@@ -426,6 +426,9 @@ class Keyspace:
     def subscriptions_prefix(self, topic: str) -> str:
         return self._prefix(KeyKind.SUBSCRIPTION, *_topic_parts(topic))
 
+    def all_subscriptions_prefix(self) -> str:
+        return self._prefix(KeyKind.SUBSCRIPTION)
+
     def parse_subscription(self, key: str) -> tuple[str, str]:
         """Returns (topic, subscription)."""
         *topic, name = self._names(KeyKind.SUBSCRIPTION, key)

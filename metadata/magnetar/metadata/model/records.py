@@ -918,6 +918,15 @@ FORMER_FILTERS_MAX = 4
 
 
 @dataclass(frozen=True, slots=True)
+class CursorMove:
+    """A skip or a seek. `only` has the shards or offsets that it covered, as `topics restore --only` takes them."""
+
+    time_us: int
+    only: str
+    is_seek: bool
+
+
+@dataclass(frozen=True, slots=True)
 class SubscriptionRecord:
     """The record of a subscription.
 
@@ -945,6 +954,7 @@ class SubscriptionRecord:
         excluded_shards: The shards in which the subscription has no cursor, and so retains no messages. Pulsar's
             clients subscribe to and unsubscribe from one partition at a time.
         controls: The pause, and the limits of rate and concurrency.
+        last_move: The last skip, or seek in single shards. Only the list of what can be undone reads it.
     """
 
     topic: str
@@ -969,6 +979,7 @@ class SubscriptionRecord:
     filter_changes: int = 0
     former_filters: tuple[Filter, ...] = ()
     controls: DeliveryControls = NO_CONTROLS
+    last_move: CursorMove | None = None
 
     def with_filter(self, where: Filter) -> SubscriptionRecord:
         if where == self.where:

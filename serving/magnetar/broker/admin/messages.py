@@ -6,11 +6,13 @@ A request is divided among the topic's shards, and each part is handled by the o
 import asyncio
 from collections.abc import Callable, Iterable, Iterator
 from copy import copy
+from itertools import islice
 
 from magnetar.broker.geo.service import GeoReplication
 from magnetar.broker.geo.unsent_ids import check_arrived
 from magnetar.broker.stats.group_reports import GroupReports
 from magnetar.broker.stats.shard_owners import ShardOwners
+from magnetar.broker.undo.backlog import acked_ranges
 from magnetar.broker.undo.schedules import restored_id
 from magnetar.catalog.companion_topics import SCHEDULE_SUBSCRIPTION
 from magnetar.catalog.errors import RETRY_AFTER_MS, checked_name, operation_refused, topic_name
@@ -18,10 +20,12 @@ from magnetar.catalog.geo_topics import with_gap
 from magnetar.catalog.replicated_subscriptions import shadow_of
 from magnetar.catalog.shard_history import shard_ids
 from magnetar.catalog.topics import TopicCatalog
+from magnetar.managed_log.cursors.cursor import Cursor
 from magnetar.metadata.model.records import SubscriptionRecord, SubscriptionType, TopicPurpose
 from magnetar.node.authorization import Resource, Rule
 from magnetar.node.declarations import Changes, rpc
 from magnetar.node.rpc import Context, RpcError, invalid_argument, unavailable
+from magnetar.rpc.offset_ranges import SCOPE_RANGES_MAX, scope_text
 from magnetar.runtime.bounded import bounded_map
 from magnetar.shard.scheduling.scheduled_batch import due_time_in
 from magnetar.shard.scheduling.scheduler_task import SchedulerTask
@@ -118,7 +122,7 @@ class MessageAdmin:
                 raise invalid_argument("replication can skip only one batch at a time: name one of its messages by id")
         if name == SCHEDULE_SUBSCRIPTION and request.HasField("offset") and topic.endswith(SCHEDULE_SUFFIX):
             request = await self._with_local_id(topic, request)
-        await self._record(topic, name)
+        record = await self._record(topic, name)
         if await self._was_never_scheduled(topic, request):
             return pb.SkipMessagesResponse()
         parts = await self._parts(topic, name, request)
@@ -131,6 +135,9 @@ class MessageAdmin:
         responses = await bounded_map(self._skip_in, parts)
         response = pb.SkipMessagesResponse(messages=sum(skipped.messages for skipped in responses))
         response.ranges.extend(found for skipped in responses for found in skipped.ranges)
+        is_listed = request.is_listed or not request.HasField("offset")
+        if is_listed and response.messages and not request.dry_run and (only := scope_text(response.ranges)):
+            await self._topics.subscriptions.note_move(record, only, is_seek=False)
         return response
 
     async def _with_local_id(self, topic: str, request: pb.SkipMessagesRequest) -> pb.SkipMessagesRequest:
@@ -368,6 +375,8 @@ async def _skip(shard: ServedShard, name: str, request: pb.SkipMessagesRequest) 
     ranges = [(found.first_offset, found.end_offset) for found in request.ranges] or [
         await _range(shard, name, request)
     ]
+    if not request.ranges and request.WhichOneof("what") != "offset":
+        ranges = _unacknowledged_parts(cursor, *ranges[0])
     start, end = shard.log.start_offset, shard.log.end_offset
     response = pb.SkipMessagesResponse()
     if name != SCHEDULE_SUBSCRIPTION and not cursor.outgoing.offsets and not request.dry_run:
@@ -388,6 +397,15 @@ async def _skip(shard: ServedShard, name: str, request: pb.SkipMessagesRequest) 
             response.ranges.add(shard_id=shard.shard_id, first_offset=part[0], end_offset=part[1])
             first = part[1]
     return response
+
+
+def _unacknowledged_parts(cursor: Cursor, first: int, end: int) -> list[tuple[int, int]]:
+    """Leaves the first acknowledged ranges out of a skip, so that its undo does not repeat their messages."""
+    parts = []
+    for acked_first, acked_end in islice(acked_ranges(cursor), SCOPE_RANGES_MAX - 1):
+        parts.append((first, min(acked_first, end)))
+        first = max(first, acked_end)
+    return [part for part in (*parts, (first, end)) if part[0] < part[1]]
 
 
 def _needs_end(request: pb.SkipMessagesRequest, end: int) -> bool:

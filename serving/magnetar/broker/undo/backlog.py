@@ -1,10 +1,11 @@
 """Finds the messages that one subscription has lost in a shard since an earlier time.
 
 The subscription's backlog is what it had not acknowledged at that time, and everything that was published since. If the
-topic has a subscription with that name now, two parts of the backlog are not lost, and a copy would repeat them:
+topic has a subscription with that name now, these parts of the backlog are not lost, and a copy would repeat them:
 
 1. The messages that still wait in that subscription.
 2. If its cursor was created or moved since that time, the messages from the cursor's last starting point on.
+3. If it was moved several times, the messages that it acknowledged between two seeks.
 
 A skip looks like a consumer's acknowledgement, so the messages that were consumed after a skip count as lost, unless
 the request says what was skipped (see `scope.py`).
@@ -22,6 +23,8 @@ from magnetar.broker.undo.restore import ShardPast
 from magnetar.managed_log.cursors.cursor import Cursor, CursorPiece, CursorTable, SnapshotPart
 from magnetar.metadata.model.records import SubscriptionRecord
 
+RESTORED_MARK = b"restored at "
+"""Begins the mark of a subscription that a restore has created again."""
 REDELIVERY_BYTES_MAX = 2 << 20
 """Larger delivery counts and delays do not fit into one request, and are not restored in place."""
 
@@ -56,7 +59,7 @@ def has_restarted(then: Cursor, now: Cursor | None) -> bool:
 def lost_offsets(
     then: Cursor, past: ShardPast, end: int, now: SubscriptionRecord, later: LaterChanges, *, has_dropped: bool
 ) -> BitMap64:
-    """Applies the two rules. The second does not hold if a filter `has_dropped` messages since the restored time."""
+    """Applies the rules. Only the first holds if a filter `has_dropped` messages since the restored time."""
     lost, cursor = waiting(then, end), later.table.cursors.get(now.name)
     if not later.is_complete or cursor is None or cursor.subscription_id != now.subscription_id:
         return lost
@@ -65,6 +68,8 @@ def lost_offsets(
     delivered = waiting(cursor, end)
     if has_restarted(then, cursor) and not has_dropped:
         delivered |= offsets_between(later.starting_point(now.name), end)
+        for start, ended in later.stretches_after(then):
+            delivered |= offsets_between(start, ended.floor) | ended.acked
     delivered.remove_range(0, compacted_below(past))
     return lost - delivered
 

@@ -4,8 +4,9 @@
    and otherwise at the end of the topic, so that no message falls between the topic and the copy of step 3.
 2. The owner of each shard adds the former acknowledgements to the cursor. That also undoes a seek backwards.
 3. The history shows which messages the subscription still lacks (see `backlog.py`). If there are any, they are copied
-   to a topic that no pattern matches. A pipeline cannot read a copy, but it recognises the rows that it has processed,
-   so its cursor is moved back instead if the topic has the messages.
+   to a topic that no pattern matches, except those that an earlier copy has (see `earlier_copies.py`). A pipeline
+   cannot read a copy, but it recognises the rows that it has processed, so its cursor is moved back instead if the
+   topic has the messages.
 
 Step 3 follows the creation of the cursors, so it also finds the messages that were trimmed during step 1. Every step
 can be repeated. A subscription that somebody else has created with the same name is never changed.
@@ -27,7 +28,8 @@ from magnetar.broker.tier.jobs import add_notice
 from magnetar.broker.undo import backlog
 from magnetar.broker.undo.old_shard import OldShard
 from magnetar.broker.undo.parts import UndoParts
-from magnetar.broker.undo.restore_task import TopicRestoreAt
+from magnetar.broker.undo.restore_task import TopicRestoreAt, mark_of
+from magnetar.broker.undo.reused_names.earlier_copies import free_name, remove_copied
 from magnetar.broker.undo.scope import FilterChange, Scope
 from magnetar.broker.undo.survey import OldTopic, ShardPlan, Survey, check_accepted, note_pauses
 from magnetar.catalog.errors import operation_refused
@@ -36,14 +38,15 @@ from magnetar.managed_log.cursors.codec import encode_part, replay_entry
 from magnetar.managed_log.cursors.cursor import RANGES_PER_CHANGE, Cursor, CursorReplay, CursorTable
 from magnetar.metadata.model.records import AtOffsets, SubscriptionRecord
 from magnetar.node.authorization import Caller
-from magnetar.node.rpc import invalid_argument
+from magnetar.node.rpc import RpcError, invalid_argument
 from magnetar.runtime.bounded import bounded_map
 from magnetar.runtime.shielding import shield
 from magnetar.shard.shard import ServedShard
 from magnetar.v1 import undo_pb2 as pb
 from magnetar.v1.archive_pb2 import ArchiveReport
+from magnetar.v1.common_pb2 import ERROR_REASON_ALREADY_EXISTS
 from magnetar.wire.filters import covers, filter_text
-from magnetar.wire.names import pipeline_of, restored_name
+from magnetar.wire.names import pipeline_of
 
 
 class SubscriptionRestore:
@@ -57,17 +60,16 @@ class SubscriptionRestore:
         report: ArchiveReport,
         check_admin: Callable[[str], None],
     ) -> None:
+        self._parts = parts
         self._owners, self._topics = parts.owners, parts.common.topics
         self._topic, self._name = request.source_topic, request.subscription
         self._request = copy(request)
-        if request.topic == self._topic:
-            self._request.topic = restored_name(self._topic, self._name)
         self._report = report
         self._now_us = parts.common.now_us
         self._check_admin = check_admin
         self._survey = Survey(parts, request.at_us, last_positions=request.last_positions)
-        self._copy = TopicRestoreAt(parts, self._request, caller, report)
-        self._mark = b"restored at %d" % request.at_us
+        self._caller = caller
+        self._mark = backlog.RESTORED_MARK + b"%d" % request.at_us
         self._history = partial(parts.history, request.at_us)
         self._filter_change: FilterChange | None = None
         try:
@@ -80,7 +82,10 @@ class SubscriptionRestore:
         report.topic = self._topic
         report.subscriptions.append(self._name)
         now = await self._present(old)
-        self._check_scope(old, now)
+        await self._check_scope(old, now)
+        if self._request.topic == self._topic:
+            self._request.topic = await free_name(self._parts, self._topic, self._name, mark_of(self._request))
+        self._copy = TopicRestoreAt(self._parts, self._request, self._caller, report)
         self._survey.note_repeats(report)
         is_retained = now is None and not old.is_deleted and await self._is_retained(old)
         if not self._request.dry_run and not old.is_deleted:
@@ -124,19 +129,26 @@ class SubscriptionRestore:
             raise operation_refused(f"the topic was replaced meanwhile: try again (topic=`{self._topic}`)")
         return {shard.shard_id for shard in record.shards}
 
-    def _check_scope(self, old: OldTopic, now: SubscriptionRecord | None) -> None:
+    async def _check_scope(self, old: OldTopic, now: SubscriptionRecord | None) -> None:
         if unknown := self._scope.named_shards - {plan.source.shard_id for plan in old.shards}:
             raise invalid_argument(f"the topic has had no such shard: check --only (shard=`{min(unknown)}`)")
         is_same = now is not None and now.subscription_id == old.subscriptions[0].subscription_id
-        if self._request.last_positions and is_same:
+        if self._request.last_positions and now is not None and is_same and not await self._has_moved(old, now):
             raise operation_refused(
-                f"the subscription has not been deleted: leave out --last-positions (subscription=`{self._name}`)"
+                "the subscription has not been deleted or moved since that time: leave out --last-positions "
+                f"(subscription=`{self._name}`)"
             )
         if (self._request.only or self._request.former_filter) and not is_same:
             raise operation_refused(
                 "the subscription has been deleted since that time: restore its whole backlog, without --only and "
                 f"--former-filter (subscription=`{self._name}`)"
             )
+
+    async def _has_moved(self, old: OldTopic, now: SubscriptionRecord) -> bool:
+        for shard, then in self._cursors(old):
+            if backlog.has_restarted(then, (await shard.later_changes()).table.cursors.get(self._name)):
+                return True
+        return now.seeks != old.subscriptions[0].seeks
 
     # --- step 1 ---
 
@@ -261,9 +273,20 @@ class SubscriptionRestore:
         self._check_admin(self._request.topic)
         await self._copy.check_target()
 
+    async def _leave_out_copied(self, old: OldTopic, lost: list[BitMap64]) -> None:
+        if not (copies := ", ".join(await remove_copied(self._parts, old, self._request.at_us, lost))):
+            return
+        if not any(lost):
+            raise RpcError(
+                ERROR_REASON_ALREADY_EXISTS,
+                f"this has already been undone: {self._name} gets the lost messages from {copies}",
+            )
+        self._report.notices.append(f"the messages that an earlier restore has copied to {copies} are left out")
+
     async def _copy_lost(self, old: OldTopic, lost: list[BitMap64], *, is_bounded: bool) -> None:
         """A bounded copy ends where the subscription continues, which has therefore passed its open transactions."""
         await self._check_copy()
+        await self._leave_out_copied(old, lost)
         plans = []
         for plan, wanted in zip(old.shards, lost, strict=True):
             shard, then = plan.source, plan.cursors.cursors.get(self._name)

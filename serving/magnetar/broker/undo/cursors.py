@@ -6,6 +6,7 @@ Pure: this module does no I/O.
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from enum import Enum, auto
+from typing import NamedTuple
 
 from pyroaring import BitMap64
 
@@ -56,6 +57,13 @@ class ReplayUntil:
         return True
 
 
+class Stretch(NamedTuple):
+    """What a cursor did until a seek: the offset at which it began, and its last state."""
+
+    start: int
+    cursor: Cursor
+
+
 class LaterChanges(CursorReplay):
     """Replays all cursor states since the restored time, and remembers what snapshots forget after a trim.
 
@@ -73,11 +81,17 @@ class LaterChanges(CursorReplay):
         """The id and the number of moves of each cursor, and its first known floor since one of them changed."""
         self._last: dict[tuple[str, int], Cursor] = {}
         """Each cursor by its name and id. The replay keeps it current until its subscription is deleted."""
+        self._stretches: dict[tuple[str, int], dict[int, Stretch]] = {}
+        """For each cursor, the stretches that a seek has ended, by the number of moves before them."""
 
     def changed(self, changes: Sequence[CursorChange]) -> None:
-        super().changed(changes)
+        if not changes:
+            super().changed(changes)
         self.is_complete = self.is_complete and not self.has_gaps
         for change in changes:
+            if isinstance(change, CursorSeeked) and change.subscription in self.table.cursors:
+                self._note_end(self.table.cursors[change.subscription])
+            super().changed([change])
             if isinstance(change, TransactionSettled) and change.offsets:
                 offsets = self._committed if change.committed else self._aborted
                 offsets |= BitMap64.deserialize(change.offsets)
@@ -93,7 +107,22 @@ class LaterChanges(CursorReplay):
             self._aborted |= self.table.transactions.aborted
             for cursor in self.table.cursors.values():
                 self._outgoing.update(cursor.outgoing.offsets)
+                last = self._last.get((cursor.name, cursor.subscription_id))
+                if last is not None and last.positions != cursor.positions:
+                    self._note_end(last)
                 self._note_start(cursor)
+
+    def _note_end(self, cursor: Cursor) -> None:
+        copy = CursorTable()
+        for piece in cursor.pieces():
+            copy.unite(piece)
+        stretch = Stretch(self._starts.get(cursor.name, (None, cursor.floor))[1], copy.cursor(cursor.name))
+        self._stretches.setdefault((cursor.name, cursor.subscription_id), {}).setdefault(cursor.positions, stretch)
+
+    def stretches_after(self, then: Cursor) -> list[Stretch]:
+        """Returns the stretches between the seeks that have followed this state of a cursor."""
+        found = self._stretches.get((then.name, then.subscription_id), {})
+        return [stretch for positions, stretch in found.items() if positions > then.positions]
 
     def _note_start(self, cursor: Cursor) -> None:
         self._last[cursor.name, cursor.subscription_id] = cursor
@@ -106,11 +135,13 @@ class LaterChanges(CursorReplay):
         return self._starts[subscription][1]
 
     def with_last_positions(self, then: CursorTable, subscriptions: Iterable[SubscriptionRecord]) -> CursorTable:
-        """Returns the cursors of the restored time, each in its last known state unless a seek has followed."""
+        """Returns the cursors of the restored time, each in its last known state before a seek or a deletion."""
         table = CursorTable()
         table.cursors.update(then.cursors)
         for record in subscriptions:
-            last = self._last.get((record.name, record.subscription_id))
+            key, cursor = (record.name, record.subscription_id), then.cursors.get(record.name)
+            ended = self._stretches.get(key, {}).get(0 if cursor is None else cursor.positions)
+            last = ended.cursor if ended and ended.cursor.seeks == record.seeks else self._last.get(key)
             if last is not None and last.seeks == record.seeks:
                 table.cursors[record.name] = last
         return table

@@ -37,7 +37,8 @@ def shown_time(time_us: int) -> str:
 class History:
     """The methods raise RpcError, CopyUnavailable or DamagedRecord."""
 
-    def __init__(self, copy: CopyRpc, records: ClusterRecords, keyspace: Keyspace) -> None:
+    def __init__(self, copy: CopyRpc, records: ClusterRecords, keyspace: Keyspace, from_us: int) -> None:
+        self.from_us = from_us
         self._copy = copy
         self._records = records
         self._keyspace = keyspace
@@ -64,13 +65,33 @@ class History:
             for _ in range(WAITS_MAX):
                 result = await bookies.rpc(name).read_lac(LacQuery(NO_LEDGER, 0, b"", needs_revision=present))
                 if result.copied_revision >= present:
-                    return cls(copy_of(bookies.rpc(name)), ClusterRecords(store, keyspace), keyspace)
+                    from_us = headers[name].history_from_us
+                    return cls(copy_of(bookies.rpc(name)), ClusterRecords(store, keyspace), keyspace, from_us)
         raise unavailable(
             "no bookie has a current copy of the metadata: see `magnetar cluster health`", retry_after_ms=RETRY_AFTER_MS
         )
 
     async def topic(self, topic: str) -> list[Timed[TopicRecord]]:
         return await self._of_key(self._keyspace.topic(topic), EVER_US, decode_topic)
+
+    async def topics_since(self, topic: str, at_us: int) -> dict[str, list[Timed[TopicRecord]]]:
+        """Returns the versions of a topic from the time on by its name, or those of all topics if `topic` is empty."""
+        prefix = self._keyspace.topic(topic) if topic else self._keyspace.topics_prefix()
+        found = await self._read(prefix, at_us, decode_topic, only_key=bool(topic))
+        return {self._keyspace.parse_topic(key): versions for key, versions in found.items()}
+
+    async def topics_starting_with(self, topic: str) -> dict[str, list[Timed[TopicRecord]]]:
+        found = await self._read(self._keyspace.topic(topic), EVER_US, decode_topic)
+        return {self._keyspace.parse_topic(key): versions for key, versions in found.items()}
+
+    async def subscriptions_since(
+        self, topic: str, at_us: int
+    ) -> dict[tuple[str, str], list[Timed[SubscriptionRecord]]]:
+        """Like `topics_since`. The keys are the names of the topic and the subscription."""
+        keys = self._keyspace
+        prefix = keys.subscriptions_prefix(topic) if topic else keys.all_subscriptions_prefix()
+        found = await self._read(prefix, at_us, decode_subscription)
+        return {keys.parse_subscription(key): versions for key, versions in found.items()}
 
     async def all_topics(self) -> AsyncIterator[TopicRecord]:
         """Yields every version of the record of every topic."""

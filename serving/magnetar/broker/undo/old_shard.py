@@ -98,6 +98,13 @@ class OldShard:
                             break
         return offset, offset
 
+    @property
+    def start_time_us(self) -> int:
+        """The publish time of the first selected message, or an earlier time."""
+        if self.archived is not None:
+            return self.past.then.archive.start_time_us
+        return min((one.segment.first_time_us for part in self.ranges[:1] for one in part.sources), default=0)
+
     async def end_time_us(self) -> int:
         """Returns the publish time of the last selected entry, or an earlier time if that entry cannot be read."""
         with suppress(ReadError):

@@ -31,6 +31,9 @@ from magnetar.metadata.model.records import (
 )
 from magnetar.wire.names import SCHEDULE_SUFFIX, is_hidden
 
+MARGIN_US = 1_000_000
+"""The time to restore lies this far before a change, because the clocks of brokers and bookies differ a little."""
+
 
 @dataclass(frozen=True, slots=True)
 class Timed[RecordT]:
@@ -47,11 +50,13 @@ class Life(NamedTuple):
         record: The record at the restored time, with all shards that the topic has had since.
         at_us: The restored time, by the clock of the history.
         end_us: When the deletion of the topic began, or None if the topic still exists.
+        last: The newest record.
     """
 
     record: TopicRecord
     at_us: int
     end_us: int | None
+    last: TopicRecord
 
 
 class Source(NamedTuple):
@@ -124,9 +129,9 @@ def next_life(versions: Sequence[Timed[TopicRecord]], at_us: int, before_us: int
             at_us = at_us if records else max(at_us, version.time_us - (not was_restoring))
             records.append(record)
         elif records:
-            return Life(_united(records), at_us, version.time_us)
+            return Life(_united(records), at_us, version.time_us, records[-1])
         was_restoring = record is not None and bool(record.restoring)
-    return Life(_united(records), at_us, None) if records else None
+    return Life(_united(records), at_us, None, records[-1]) if records else None
 
 
 def _united(records: Sequence[TopicRecord]) -> TopicRecord:

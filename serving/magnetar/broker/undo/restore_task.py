@@ -6,7 +6,7 @@
 3. Each shard gets its messages. The copy waits while the disks are too full, and stops if its source is erased.
 4. Each shard gets its cursors. Under its former name, the topic also gets the offsets of Kafka groups and the state of
    its producers. That state is dropped if any message is missing, because a resend would count as a duplicate.
-5. One transaction makes the topic and its schedule visible.
+5. One transaction makes the topic and its schedule visible, with the former settings that drop none of its messages.
 
 With `merge`, the restore has first taken the name from the topic that had it (see `reused_names/replacement.py`).
 """
@@ -21,6 +21,7 @@ from functools import partial
 from magnetar.broker.tier.descriptions import add_schemas
 from magnetar.broker.tier.hidden_topic import HiddenTopic
 from magnetar.broker.tier.jobs import add_loss, add_notice
+from magnetar.broker.tier.kept_settings import kept_settings, with_settings
 from magnetar.broker.tier.restore import reset_settings
 from magnetar.broker.tier.restored_schemas import RestoredSchemas, with_new_subjects
 from magnetar.broker.undo import space
@@ -92,6 +93,8 @@ class TopicRestoreAt:
         self._hidden = HiddenTopic(parts.common, request.topic)
         self._news: list[TopicRecord] = []
         """The stored records of the new topic and its schedule."""
+        self._kept_settings = set[str]()
+        """The settings that the new topic gets back from its source when it is revealed."""
         self._check_at_s = 0.0
 
     async def run(self) -> None:
@@ -121,7 +124,8 @@ class TopicRestoreAt:
         if olds[1:]:
             self._news += await self._begun(topic_name(schedule_of(request.topic)))
         policies = await parts.topics.policies.over(request.topic)
-        placement = policy_of(replace(olds[0].record, topic=request.topic), policies).placement
+        former = policy_of(replace(olds[0].record, topic=request.topic), policies)
+        placement = former.placement
         schemas = await self._schemas()
         await schemas.check()
         self.note_losses(olds)
@@ -129,6 +133,9 @@ class TopicRestoreAt:
         note_pauses(report, request.topic, olds[0].subscriptions, parts.now_us())
         groups = GroupOffsets(self._undo, olds[0], report, accepts_loss=request.accept_loss)
         if not request.subscription:
+            contents = olds[0].contents(parts.now_us(), has_former_name=self._has_former_name)
+            self._kept_settings = kept_settings(former.keeping, contents)
+            self._kept_settings |= {"cleanup"} if olds[0].stays_compacted else set()
             await self._note_differences(olds, groups)
         if request.dry_run:
             async with self._limits.admit(request.topic, self._creator(olds[0])):
@@ -199,9 +206,8 @@ class TopicRestoreAt:
         """Reports in what the new topic differs from its source, apart from lost messages."""
         request, report, old = self._request, self._report, olds[0].record
         if old.purpose is not TopicPurpose.SCHEDULE:
-            report.reset_settings.update(reset_settings(old.policy))
-        if olds[0].stays_compacted:
-            del report.reset_settings["cleanup"]
+            reset = reset_settings(old.policy)
+            report.reset_settings.update({name: reset[name] for name in reset.keys() - self._kept_settings})
         if request.dry_run or not self._has_former_name:
             await groups.preview(will_restore=self._has_former_name)
         if any(one.has_named_producers for one in olds) and (report.problems or not self._has_former_name):
@@ -343,9 +349,7 @@ class TopicRestoreAt:
     async def _reveal(self, olds: Sequence[OldTopic], shards: Sequence[Sequence[NewShard]]) -> None:
         news, last = list(self._news), olds[-1]
         news[0] = replace(news[0], hidden_from_patterns=self._hides_from_patterns(olds[0].record))
-        if olds[0].stays_compacted:
-            keeping = replace(news[0].policy.keeping, cleanup=olds[0].record.policy.keeping.cleanup)
-            news[0] = replace(news[0], policy=replace(news[0].policy, keeping=keeping))
+        news[0] = with_settings(news[0], olds[0].record, self._kept_settings)
         if last.record.purpose is TopicPurpose.SCHEDULE:
             news[-1] = _with_former_shards(news[-1], last)
         if self._has_former_name:

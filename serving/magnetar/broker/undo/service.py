@@ -11,10 +11,12 @@ from magnetar.broker.undo.cancellations import names_schedule, restore_cancelled
 from magnetar.broker.undo.erasures import Erasures
 from magnetar.broker.undo.later_topics import can_merge
 from magnetar.broker.undo.parts import UndoParts
+from magnetar.broker.undo.restore import MARGIN_US
 from magnetar.broker.undo.restore_task import TopicRestoreAt
-from magnetar.broker.undo.reused_names.former_shards import MARGIN_US, describe_former_shards
+from magnetar.broker.undo.reused_names.former_shards import describe_former_shards
 from magnetar.broker.undo.reused_names.replacement import restore_merged
 from magnetar.broker.undo.space import kept_bytes_max
+from magnetar.broker.undo.undoable.changes_task import undoable_changes
 from magnetar.catalog import layout
 from magnetar.catalog.errors import RETRY_AFTER_MS, checked_name, operation_refused, topic_name
 from magnetar.catalog.policy import policy_of
@@ -153,8 +155,10 @@ class UndoAdmin:
         return await self._parts.groups.restore(request)
 
     @rpc("DescribeUndo", needs=Rule.DESCRIBE, changes=Changes.NOTHING)
-    async def describe_undo(self, request: pb.DescribeUndoRequest, _context: Context) -> pb.DescribeUndoResponse:
+    async def describe_undo(self, request: pb.DescribeUndoRequest, context: Context) -> pb.DescribeUndoResponse:
         """The time is no earlier than the creation of the topic and its subscriptions, which would else be missing."""
+        if request.changes:
+            return await self._describe_changes(request.topic and topic_name(request.topic), context)
         if request.producers:
             return await self._describe_producers(topic_name(request.topic))
         if request.former_shards:
@@ -176,6 +180,20 @@ class UndoAdmin:
         return pb.DescribeUndoResponse(
             at_us=max(times), restores_parts=True, kept_bytes_max=size_bytes_max, merges=can_merge(request.topic)
         )
+
+    async def _describe_changes(self, topic: str, context: Context) -> pb.DescribeUndoResponse:
+        def is_visible(name: str) -> bool:
+            return context.allows(Rule.VIEW, Resource(name)) or context.allows(Rule.ADMIN, Resource(name))
+
+        bookies, settings = await self._bookies(), await self._records.undo()
+        if not settings.period_s or (bookies and not any(one.history_from_us for one in bookies)):
+            return pb.DescribeUndoResponse(undoable=pb.UndoableChanges())
+        reach_s = undo_window(settings, bookies, self._now_us()).reach_s
+        try:
+            found = await undoable_changes(self._parts, topic, settings, reach_s, is_visible)
+        except CopyUnavailable as error:
+            raise unavailable(f"the history cannot be read: {error}", retry_after_ms=RETRY_AFTER_MS) from None
+        return pb.DescribeUndoResponse(undoable=found)
 
     async def _describe_producers(self, topic: str) -> pb.DescribeUndoResponse:
         def describe(shard_id: int) -> Awaitable[DescribeShardResponse | None]:

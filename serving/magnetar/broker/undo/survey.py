@@ -7,13 +7,14 @@ whereas the opposite order would lose it.
 
 from collections import defaultdict
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import reduce
 from itertools import chain
 
 from pyroaring import BitMap64
 
 from magnetar.broker.tier.jobs import add_notice
+from magnetar.broker.tier.kept_settings import Contents
 from magnetar.broker.undo.cursors import restored_cursors, shifted_cursors
 from magnetar.broker.undo.entries import shifted
 from magnetar.broker.undo.history import History
@@ -59,6 +60,17 @@ class ShardPlan:
         """The end of the copy."""
         return self.later[-1].end_offset if self.later else self.source.end_offset + self.shift
 
+    @property
+    def size_bytes(self) -> int:
+        sources = (one.source for one in (self, *self.later))
+        return sum(one.archived_bytes + sum(part.size_bytes for part in one.ranges) for one in sources)
+
+    @property
+    def is_held(self) -> bool:
+        """Whether a subscription waits for the first message of the copy, or there is none."""
+        start = self.source.start_offset + self.shift
+        return start == self.end_offset or any(one.floor <= start for one in self.cursors.cursors.values())
+
     def moved(self, payload: bytes) -> bytes:
         """Returns an entry without tags as the copy stores it."""
         return shifted(payload if self.share is None else self.share.of(payload), self.shift)
@@ -90,6 +102,18 @@ class OldTopic:
     @property
     def sources(self) -> list[OldShard]:
         return [*(plan.source for plan in self.shards), *self.later]
+
+    def contents(self, now_us: int, *, has_former_name: bool) -> Contents:
+        """A copy with another name is made to be looked at, so its messages have to outlast its subscriptions."""
+        times = [one.start_time_us for one in self.sources if one.start_offset < one.end_offset]
+        sizes = [plan.size_bytes for plan in self.shards]
+        return Contents(
+            now_us - min(times) if times else None,
+            sum(sizes),
+            max(sizes, default=0),
+            has_former_name and all(plan.is_held for plan in self.shards),
+            max((now_us - one.created_us for one in self.subscriptions), default=None),
+        )
 
 
 class Survey:
@@ -127,7 +151,10 @@ class Survey:
             cursors = restored_cursors(then, shard.past.then, layout, subscriptions, shard.start_offset)
             plans.append(ShardPlan(shard, cursors))
         has_producers = await history.has_named_producers(source, life.at_us)
-        return [OldTopic(life.record, subscriptions, plans, life.end_us is not None, has_producers), *schedules]
+        # The policy may have changed between the restored time and the deletion.
+        last = life.last if self._last_positions else life.record
+        record = replace(life.record, policy=last.policy, kafka_settings=last.kafka_settings)
+        return [OldTopic(record, subscriptions, plans, life.end_us is not None, has_producers), *schedules]
 
     async def subscription(self, source: str, name: str) -> OldTopic:
         """Returns the source with one subscription. The caller has to `select` the messages of each shard."""

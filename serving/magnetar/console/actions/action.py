@@ -17,6 +17,8 @@ class Outcome:
         button: The label of the button that applies the change after a dry run. Empty if there is nothing to do.
         chosen: Values that the dry run chose for empty fields or observed. They are passed to the real change, so that
             it does the same as the dry run.
+        basis: The facts on which the dry run depends, if the change cannot be fixed with `chosen`. The dry run is
+            repeated before the change, and the user has to confirm it again if they differ.
         command: The equivalent terminal command.
         link: The text and URL of a link to what the change created.
         undo_scope: The options that limit a restore to what the change has covered.
@@ -30,6 +32,7 @@ class Outcome:
     link: tuple[str, str] | None = None
     chosen: Values = field(default_factory=dict)
     undo_scope: Values = field(default_factory=dict)
+    basis: object = None
 
 
 Run: TypeAlias = Callable[[Values, bool], Awaitable[Outcome]]
@@ -48,6 +51,7 @@ class PageChange:
         back: The text and URL of a link to the page of the changed object.
         typed: A name that the user must type to confirm a permanent deletion.
         previews_first: Whether the empty form already shows a dry run, for example to display the current policy.
+        needs: The fields that a link must fill in for a dry run to start at once, if the empty form shows none.
     """
 
     title: str
@@ -56,6 +60,7 @@ class PageChange:
     fields: Sequence[FormField] = field(default_factory=tuple)
     typed: str = ""
     previews_first: bool = False
+    needs: Sequence[str] | None = None
 
 
 Changes: TypeAlias = Mapping[str, PageChange]
@@ -70,6 +75,14 @@ def whole_number(values: Values, name: str) -> int | None:
     if not text.isdecimal() or len(text) > 18:
         raise ValueError(f"{name} must be a whole number: {text!r}")
     return int(text)
+
+
+def positive_number(values: Values, name: str, least: int = 1) -> int | None:
+    """Like `whole_number`, for a field in which 0 must not be taken for the default."""
+    found = whole_number(values, name)
+    if found is not None and found < least:
+        raise ValueError(f"{name} must be at least {least}")
+    return found
 
 
 def notes(texts: Sequence[str]) -> list[Remark]:

@@ -56,6 +56,7 @@ async def _run(client: Client, topic: str, values: Values, dry_run: bool) -> Out
         _sections(before, after),
         notes([f"{warning}." for warning in (*warnings, *_affected(after))]),
         command("topics", "policy", short(topic), *options),
+        basis=(_sections(before, after)[0].rows, warnings),
     )
 
 

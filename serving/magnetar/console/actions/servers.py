@@ -1,5 +1,7 @@
 """Console actions for brokers and bookies: draining, cordoning and rebalancing."""
 
+import secrets
+from collections import OrderedDict
 from typing import Literal, cast, get_args
 
 from magnetar.client import Client, RebalanceOperation, RebalancePlan
@@ -24,6 +26,8 @@ GOALS = get_args(Goal)
 THROTTLE = "auto"
 ESTIMATE_BYTES_PER_S = 50_000_000
 """Clients cannot slow a rebalance down below this rate."""
+PLANS_MAX = 8
+"""The number of previewed plans that are kept. A plan can have too many moves for a form."""
 THROTTLE_HINT = "a limit on the total copy rate, such as 50MB/s, or auto"
 
 
@@ -62,7 +66,7 @@ def bookie_changes(client: Client, bookie: str) -> Changes:
         text = f"{ledgers} {'would' if dry_run else 'will'} move to other bookies while {bookie} keeps serving reads"
         button = "Drain bookie" if found.changed else ""
         remarks = notes([found.warning] if found.warning else [])
-        return Outcome(text, button, remarks=remarks, command=command("bookies", "drain", bookie))
+        return Outcome(text, button, remarks=remarks, command=command("bookies", "drain", bookie), basis=found.warning)
 
     async def undrain(_values: Values, dry_run: bool) -> Outcome:
         found = await bookies.undrain(bookie, dry_run=dry_run)
@@ -82,7 +86,7 @@ def bookie_changes(client: Client, bookie: str) -> Changes:
             else f"{bookie} is already cordoned"
         )
         button, remarks = "Cordon bookie" if found.changed else "", notes([found.warning] if found.warning else [])
-        return Outcome(text, button, remarks=remarks, command=command("bookies", "cordon", bookie))
+        return Outcome(text, button, remarks=remarks, command=command("bookies", "cordon", bookie), basis=found.warning)
 
     async def uncordon(_values: Values, dry_run: bool) -> Outcome:
         found = await bookies.uncordon(bookie, dry_run=dry_run)
@@ -99,18 +103,25 @@ def bookie_changes(client: Client, bookie: str) -> Changes:
 
 
 def cluster_changes(client: Client) -> Changes:
-    rebalance = client.admin.rebalance
+    """The result keeps the previewed plans, so it has to outlive a request."""
+    rebalance, plans = client.admin.rebalance, OrderedDict[str, RebalancePlan]()
 
     async def spread(values: Values, dry_run: bool) -> Outcome:
         goal, throttle = values.get("goal", GOALS[0]), parse_throttle(values.get("throttle") or THROTTLE)
         if goal not in GOALS:
             raise ValueError(f"the goal must be one of {', '.join(GOALS)}")
-        plan = await rebalance.plan(goal=cast("Goal", goal))
-        options = ["--goal", goal, *([] if plan.of_brokers else ["--throttle", values.get("throttle") or THROTTLE])]
-        words = command("rebalance", "apply", *options)
-        if dry_run or not plan.moves:
-            button = "Start rebalance" if plan.moves else ""
-            return Outcome(_plan_text(plan, throttle), button, plan_sections(plan), notes(plan.notes), words)
+        if dry_run:
+            plan, key = await rebalance.plan(goal=cast("Goal", goal)), secrets.token_urlsafe()
+            plans[key] = plan
+            if len(plans) > PLANS_MAX:
+                plans.popitem(last=False)
+            limit = [] if plan.of_brokers else ["--throttle", values.get("throttle") or THROTTLE]
+            button, words = "Start rebalance" * bool(plan.moves), command("rebalance", "apply", "--goal", goal, *limit)
+            text = _plan_text(plan, throttle)
+            return Outcome(text, button, plan_sections(plan), notes(plan.notes), words, chosen={"plan": key})
+        if (key := values.get("plan", "")) not in plans:
+            raise ValueError("the previewed plan has expired: preview the rebalance again")
+        plan = plans[key]
         operation = await rebalance.apply(plan, throttle=None if plan.of_brokers else throttle)
         return Outcome(
             f"Operation {operation.operation} has started", link=("View progress", operation_path(operation.operation))
@@ -149,10 +160,11 @@ def operation_changes(client: Client, operation: str) -> Changes:
         text = f"The total copy rate {'would be' if dry_run else 'is now'} limited {limit}"
         return Outcome(text, "Set throttle", command=command("rebalance", "throttle", typed, operation))
 
-    def change(verb: str, words: str) -> PageChange:
+    def change(verb: str, done: str, words: str) -> PageChange:
         async def run(_values: Values, dry_run: bool) -> Outcome:
             found: RebalanceOperation = await getattr(rebalance, verb)(operation, dry_run=dry_run)
-            text = f"{operation}: {found.moves_done} of {number_of(found.moves, 'move')} are done"
+            progress = f"{found.moves_done} of {number_of(found.moves, 'move')} are done"
+            text = f"{operation} {'would be' if dry_run else 'was'} {done}: {progress}"
             return Outcome(
                 text, f"{verb.capitalize()} rebalance", notes_of(words), command=command("rebalance", verb, operation)
             )
@@ -163,10 +175,11 @@ def operation_changes(client: Client, operation: str) -> Changes:
         "throttle": PageChange(
             f"Throttle {operation}", throttle, back, [FormField("throttle", "throttle", hint=THROTTLE_HINT)]
         ),
-        "pause": change("pause", "Moves in progress will finish, and no new moves will start."),
-        "resume": change("resume", "The rebalance continues with its remaining moves."),
+        "pause": change("pause", "paused", "Moves in progress will finish, and no new moves will start."),
+        "resume": change("resume", "resumed", "The rebalance continues with its remaining moves."),
         "cancel": change(
             "cancel",
+            "cancelled",
             "Partly copied replicas are deleted. Completed moves are not undone. Drains that the plan started end.",
         ),
     }

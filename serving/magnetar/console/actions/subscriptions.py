@@ -2,15 +2,17 @@
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from datetime import UTC, datetime
 from functools import partial
 
-from magnetar.client import Client, CursorDescription
-from magnetar.client._tooling.admin import skip_messages
+from magnetar.client import LATEST, Client, CursorDescription
+from magnetar.client._tooling.admin import skip_messages, skip_ranges
 from magnetar.console.actions.action import Changes, Outcome, PageChange, notes, whole_number
 from magnetar.console.actions.controls import control_changes
 from magnetar.console.actions.undo import undoable
 from magnetar.console.widgets.form import FormField, Values
 from magnetar.console.widgets.page import Cell, Section, command, number, short, subscription_path, topic_path
+from magnetar.rpc.offset_ranges import parsed_ranges, ranges_text
 from magnetar.text.format import number_of
 from magnetar.text.position import HINT, message_id, parse_position, parse_time
 from magnetar.text.undo import DELETION_SCOPE, FILTER_SCOPE, seek_scope, skip_scope
@@ -34,47 +36,7 @@ def _changes(client: Client, topic: str, name: str) -> Changes:
     subscriptions = client.admin.subscriptions
     words = (short(topic), name)
     back = (f"Subscription {name}", subscription_path(topic, name))
-
-    async def seek(values: Values, dry_run: bool) -> Outcome:
-        to = values.get("to", "")
-        position = parse_position(to)
-        before = {one.shard: one for one in (await subscriptions.describe(topic, name)).shards}
-        after = await subscriptions.seek(topic, name, position, dry_run=dry_run)
-        text = f"{name} {'would be moved' if dry_run else 'was moved'} to {to}"
-        return Outcome(
-            text,
-            "Move subscription",
-            [_moves(before, after)],
-            command=command("subscriptions", "seek", *words, "--to", to),
-            undo_scope=seek_scope(position),
-        )
-
-    async def skip(values: Values, dry_run: bool) -> Outcome:
-        count, until, id = whole_number(values, "count"), values.get("until", "").strip(), values.get("id", "").strip()
-        if [bool(count), bool(until), bool(id)].count(True) != 1:
-            raise ValueError("fill in exactly one field: a number of messages, a time or a message id")
-        time, one = parse_time(until) if until else None, message_id(id) if id else None
-        if until and time is None:
-            raise ValueError(f"{until!r} is not a time: use one such as 2026-12-20 13:00")
-        if id and one is None:
-            raise ValueError(f"{id!r} is not a message id: use one such as 7:88123")
-        # If messages were acknowledged since the preview, other messages are now the oldest, and skipping by count
-        # would drop messages that the user has not seen.
-        seen = str(await acknowledged()) if count else ""
-        if not dry_run and seen != values.get("seen", ""):
-            raise ValueError(
-                "messages were acknowledged since the preview: preview again, or enter a time or a message id"
-            )
-        skipped, ranges = await skip_messages(client, topic, name, count, time, one, dry_run=dry_run)
-        option = ("--count", str(count)) if count else ("--id", id) if id else ("--until", until)
-        text = f"{name} {'would skip' if dry_run else 'has skipped'} {number_of(skipped, 'message')}"
-        button = f"Skip {number_of(skipped, 'message')}" if skipped else ""
-        command_line = command("subscriptions", "skip", *words, *option)
-        return Outcome(text, button, command=command_line, chosen={"seen": seen}, undo_scope=skip_scope(ranges))
-
-    async def acknowledged() -> int:
-        shards = (await subscriptions.describe(topic, name)).shards
-        return sum(one.floor + one.acked_above_floor for one in shards)
+    seek, skip = partial(_seek, client, topic, name), partial(_skip, client, topic, name)
 
     async def delete(_values: Values, dry_run: bool) -> Outcome:
         deleted = await subscriptions.delete(topic, name, dry_run=dry_run)
@@ -92,6 +54,47 @@ def _changes(client: Client, topic: str, name: str) -> Changes:
         "filter": PageChange(f"Replace the filter of {name}", partial(_set_filter, client, topic, name), back, _FILTER),
         "delete": PageChange(f"Delete {name}", delete, back, typed=name),
     }
+
+
+async def _seek(client: Client, topic: str, name: str, values: Values, dry_run: bool) -> Outcome:
+    subscriptions, to = client.admin.subscriptions, values.get("to", "")
+    position, latest = parse_position(to), datetime.now(UTC).isoformat() if dry_run else values.get("latest", "")
+    if position is LATEST:  # The messages that arrive after the preview are not skipped.
+        position = parse_position(latest)
+    before = {one.shard: one for one in (await subscriptions.describe(topic, name)).shards}
+    after = await subscriptions.seek(topic, name, position, dry_run=dry_run)
+    return Outcome(
+        f"{name} {'would be moved' if dry_run else 'was moved'} to {to}",
+        "Move subscription",
+        [_moves(before, after)],
+        command=command("subscriptions", "seek", short(topic), name, "--to", to),
+        chosen={"latest": latest},
+        undo_scope=seek_scope(topic, position),
+    )
+
+
+async def _skip(client: Client, topic: str, name: str, values: Values, dry_run: bool) -> Outcome:
+    count, until, id = whole_number(values, "count"), values.get("until", "").strip(), values.get("id", "").strip()
+    if [bool(count), bool(until), bool(id)].count(True) != 1:
+        raise ValueError("fill in exactly one field: a number of messages, a time or a message id")
+    time, one = parse_time(until) if until else None, message_id(id) if id else None
+    if until and time is None:
+        raise ValueError(f"{until!r} is not a time: use one such as 2026-12-20 13:00")
+    if id and one is None:
+        raise ValueError(f"{id!r} is not a message id: use one such as 7:88123")
+    # By now, the same count or time could select messages that the preview did not include.
+    if dry_run or id:
+        skipped, ranges = await skip_messages(client, topic, name, count, time, one, dry_run=dry_run)
+    else:
+        skipped, ranges = await skip_ranges(client, topic, name, parsed_ranges(values.get("ranges", "")))
+    option = ("--count", str(count)) if count else ("--id", id) if id else ("--until", until)
+    return Outcome(
+        f"{name} {'would skip' if dry_run else 'has skipped'} {number_of(skipped, 'message')}",
+        f"Skip {number_of(skipped, 'message')}" if skipped else "",
+        command=command("subscriptions", "skip", short(topic), name, *option),
+        chosen={"ranges": ranges_text(ranges)},
+        undo_scope=skip_scope(ranges),
+    )
 
 
 async def _set_filter(client: Client, topic: str, name: str, values: Values, dry_run: bool) -> Outcome:
@@ -112,6 +115,7 @@ async def _set_filter(client: Client, topic: str, name: str, values: Values, dry
         command=command("subscriptions", "set-filter", short(topic), name, *options, *["--allow-drop"] * drops),
         chosen={"drops": "yes" if drops else ""},
         undo_scope=FILTER_SCOPE,
+        basis=before,
     )
 
 

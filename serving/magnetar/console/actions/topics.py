@@ -4,15 +4,17 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
-from magnetar.client import Client, CutDescription
-from magnetar.console.actions.action import Changes, Outcome, PageChange, notes, whole_number
+from magnetar.client import Client, CutDescription, TopicNotFound
+from magnetar.console.actions.action import Changes, Outcome, PageChange, notes, positive_number, whole_number
 from magnetar.console.actions.policy import policy_change
 from magnetar.console.actions.publishing import publish_change
 from magnetar.console.actions.undo import undoable
 from magnetar.console.widgets.form import FormField, Values
-from magnetar.console.widgets.page import Cell, Section, command, number, short, topic_path
+from magnetar.console.widgets.page import Cell, Piece, Remark, Section, command, number, short, topic_path
 from magnetar.text.format import human_bytes, number_of
+from magnetar.text.topic_users import users_of
 from magnetar.text.undo import deleted_messages
+from magnetar.wire.names import REDRIVE
 
 REDRIVEN_MAX = 10_000
 """Maximum number of dead letters that are republished while the page waits."""
@@ -87,6 +89,7 @@ class _TopicActions:
                     FormField("ids", "ids", hint="instead of a reason, such as 7:42 7:45"),
                     FormField("to", "target topic", hint="default: each message's original topic"),
                 ],
+                needs=(),
             ),
             "delete": PageChange(
                 f"Delete {self._name}",
@@ -97,12 +100,16 @@ class _TopicActions:
         }
 
     async def split(self, values: Values, dry_run: bool) -> Outcome:
-        shard, parts, key = whole_number(values, "shard"), whole_number(values, "parts") or 2, values.get("key") or None
-        cut = await self._topics.split(self._topic, shard, parts=parts, key=key, dry_run=dry_run)
-        chosen = str(cut.parents[0].shard)
+        shard, key = whole_number(values, "shard"), values.get("key") or None
+        parts = positive_number(values, "parts", least=2) or 2
+        if dry_run or key is not None:
+            cut = await self._topics.split(self._topic, shard, parts=parts, key=key, dry_run=dry_run)
+        else:  # The boundaries follow the traffic, which has changed since the preview.
+            cut = await self._topics.split(self._topic, shard, at=[*map(int, values.get("slots", "").split())])
+        chosen = {"shard": str(cut.parents[0].shard), "slots": " ".join(str(one.slots[0]) for one in cut.children[1:])}
         options = ["--parts", str(parts)] if key is None else ["--key", key]
-        words = command("topics", "split", self._name, "--shard", chosen, *options)
-        return replace(_reshard_outcome(cut, "split", words, dry_run=dry_run), chosen={"shard": chosen})
+        words = command("topics", "split", self._name, "--shard", chosen["shard"], *options)
+        return replace(_reshard_outcome(cut, "split", words, dry_run=dry_run), chosen=chosen)
 
     async def merge(self, values: Values, dry_run: bool) -> Outcome:
         shards = values.get("shards", "").replace(",", " ").split()
@@ -114,8 +121,12 @@ class _TopicActions:
 
     async def redrive(self, values: Values, dry_run: bool) -> Outcome:
         to = values.get("to", "").strip() or None
-        count = min(whole_number(values, "count") or REDRIVEN_MAX, REDRIVEN_MAX)
+        count = min(positive_number(values, "count") or REDRIVEN_MAX, REDRIVEN_MAX)
         reason, ids = values.get("reason") or None, values.get("ids", "").replace(",", " ").split()
+        try:
+            await self._topics.describe(to or self._topic, open_only=True)
+        except TopicNotFound:
+            raise ValueError(f"the topic {to or self._name} does not exist: check its name") from None
         done = await self._topics.redrive(
             self._topic, to=to, count=count, reason=reason, ids=ids or None, dry_run=dry_run
         )
@@ -131,14 +142,30 @@ class _TopicActions:
             [targets],
             command=command("topics", "redrive", self._name, *options),
             chosen={"count": str(done.messages)},
+            basis=await self._handled_letters() if dry_run else None,
         )
+
+    async def _handled_letters(self) -> list[tuple[int, int]]:
+        """If someone else republishes or skips letters after the preview, other letters are the oldest."""
+        shards = (await self._client.admin.subscriptions.describe(self._topic, REDRIVE)).shards
+        return sorted((one.shard, one.floor + one.acked_above_floor) for one in shards)
 
     async def delete(self, _values: Values, dry_run: bool) -> Outcome:
         deleted = await self._topics.delete(self._topic, dry_run=dry_run)
         what = f"{deleted_messages(deleted)} ({human_bytes(deleted.bytes)}) and all its subscriptions"
         text = f"{self._name} {'would be' if dry_run else 'was'} deleted, along with {what}"
-        link = None if dry_run else ("All topics", "/topics")
-        return Outcome(text, "Delete topic", command=command("topics", "delete", self._name), link=link)
+        if not dry_run:
+            return Outcome(text, "Delete topic", link=("All topics", "/topics"))
+        users = [one[:1].upper() + one[1:] for one in await users_of(self._client, self._topic)]
+        shards = (await self._topics.describe(self._topic, open_only=True)).shards
+        subscriptions = await self._client.admin.subscriptions.list(self._topic, open_only=True)
+        return Outcome(
+            text,
+            "Delete topic",
+            remarks=[Remark("warn", [Piece(one)]) for one in users],
+            command=command("topics", "delete", self._name),
+            basis=([one.shard for one in shards], [one.subscription for one in subscriptions]),
+        )
 
 
 def _reshard_outcome(cut: CutDescription, verb: str, words: str, *, dry_run: bool) -> Outcome:

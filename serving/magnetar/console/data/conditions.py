@@ -1,39 +1,86 @@
 """The conditions of a search on the properties and the fields of messages.
 
-They have the form and the meaning of a subscription's filter (`wire/filters.py`): all names must match, and a repeated
-name accepts each of its values. The name of a field is its path, with dots between the names of nested fields. A
-condition on an array matches if one of its elements does.
+All conditions must match, except that a name with several `=` accepts each of its values, as in a subscription's
+filter. The name of a field is its path, with dots between the names of nested fields. A message without the field
+matches no condition on it. An array matches if one of its elements does, and matches `!=` if no element is equal.
+
+`<`, `<=`, `>` and `>=` compare numbers if the condition has a number, and otherwise texts, such as ISO 8601 times.
 
 Pure: this module does no I/O.
 """
 
 import json
-import shlex
-from collections.abc import Iterator
-from decimal import Decimal, InvalidOperation
+import operator
+import re
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from decimal import Decimal
+from typing import Any, NamedTuple
 
-from magnetar.wire.filters import Filter, parse_filter
+from magnetar.text.format import printable
+
+_ORDERS: Mapping[str, Callable[[Any, Any], bool]] = {
+    "<": operator.lt,
+    "<=": operator.le,
+    ">": operator.gt,
+    ">=": operator.ge,
+}
+_NUMBER = re.compile(r"[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d{1,6})?", re.ASCII)
+_CONDITION = re.compile(
+    r"""
+    (?P<name>"[^"]+"|[^\s"'=<>!~*()]+)
+    \s* (?P<operator>[<>!]?=|[<>]|(?<="):) \s*
+    (?P<value>"[^"]*"|(?![~'])[^\s"=<>,*]+|$)
+    (?:\s+|$)
+    """,
+    re.VERBOSE,
+)
 
 
-def parse_conditions(text: str) -> Filter:
-    """Parses conditions that are separated by spaces. Double quotes protect spaces. Raises ValueError."""
-    words = shlex.shlex(text, posix=True)
-    words.whitespace_split, words.quotes, words.escape, words.commenters = True, '"', "", ""
-    try:
-        conditions = list(words)
-    except ValueError:
-        raise ValueError('a condition lacks its closing quote: write it as name="Ann Lee"') from None
-    return parse_filter(conditions)
+class Condition(NamedTuple):
+    """A comparison. Only `=` can have several values."""
+
+    name: str
+    operator: str
+    values: tuple[str, ...]
+
+    def accepts(self, found: Sequence[object]) -> bool:
+        if self.operator in _ORDERS:
+            return any(_is_ordered(one, self.operator, self.values[0]) for one in found)
+        is_equal = any(_equals(one, text) for one in found for text in self.values)
+        return is_equal if self.operator == "=" else bool(found) and not is_equal
 
 
-def has_fields(conditions: Filter, document: bytes) -> bool | None:
+type Conditions = Sequence[Condition]
+
+
+def parse_conditions(text: str) -> Conditions:
+    """Parses conditions that are separated by spaces. `"name": value` stands for `=`. Raises ValueError."""
+    equal: dict[str, list[str]] = {}
+    others, rest = [], text.strip()
+    while rest:
+        if (found := _CONDITION.match(rest)) is None:
+            raise ValueError(
+                "a condition must be a name, one of = != < <= > >=, and a value: put a value with spaces or symbols in "
+                f'double quotes, as in total>=10 name="Ann Lee" (condition=`{rest[:100]}`)'
+            )
+        name, value, rest = found["name"].strip('"'), found["value"].strip('"'), rest[found.end() :]
+        if found["operator"] in ("=", ":"):
+            equal.setdefault(name, []).append(value)
+        else:
+            others.append(Condition(name, found["operator"], (value,)))
+    return [*(Condition(name, "=", tuple(values)) for name, values in equal.items()), *others]
+
+
+def has_properties(conditions: Conditions, properties: Mapping[str, str]) -> bool:
+    return all(one.accepts([properties[one.name]] if one.name in properties else []) for one in conditions)
+
+
+def has_fields(conditions: Conditions, document: bytes) -> bool | None:
     """Returns whether a JSON document matches the conditions, or None if it is not JSON."""
     try:
         # Decimal keeps every digit, so that neighbouring ids differ.
         value = json.loads(document, parse_float=Decimal, parse_int=Decimal, parse_constant=str)
-        return all(
-            any(_equals(found, text) for found in _at(value, path) for text in texts) for path, texts in conditions
-        )
+        return all(one.accepts(list(_at(value, one.name))) for one in conditions)
     except ValueError, ArithmeticError, RecursionError:
         return None
 
@@ -53,12 +100,21 @@ def _at(value: object, path: str | None) -> Iterator[object]:
                 yield from _at(inner, path[len(name) + 1 :])
 
 
+def _number(value: object) -> Decimal | None:
+    if isinstance(value, str) and _NUMBER.fullmatch(value):
+        return Decimal(value)
+    return value if isinstance(value, Decimal) else None
+
+
 def _equals(value: object, text: str) -> bool:
+    if isinstance(value, str):
+        return text in (value, printable(value))
     if isinstance(value, Decimal):
-        try:
-            return value == Decimal(text)
-        except InvalidOperation:
-            return False
-    if value is None or isinstance(value, bool):
-        return json.dumps(value) == text
-    return value == text
+        return value == _number(text)
+    return (value is None or isinstance(value, bool)) and json.dumps(value) == text
+
+
+def _is_ordered(value: object, order: str, text: str) -> bool:
+    if (limit := _number(text)) is None:
+        return isinstance(value, str) and _ORDERS[order](value, text)
+    return (number := _number(value)) is not None and _ORDERS[order](number, limit)

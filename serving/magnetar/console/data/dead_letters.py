@@ -4,7 +4,8 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from magnetar.client import Client, InvalidArgument, TopicNotFound
-from magnetar.console.data.search import Filter, FoundMessage
+from magnetar.console.data.filter import Filter
+from magnetar.console.data.search import FoundMessage
 from magnetar.console.data.search_task import Searches, TooBusy
 from magnetar.pipelines import Pipeline
 

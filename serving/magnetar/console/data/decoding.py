@@ -10,6 +10,7 @@ from typing import Literal, TypeAlias
 Decoding: TypeAlias = Literal["auto", "json", "utf-8", "hex"]
 DECODINGS: tuple[Decoding, ...] = ("auto", "json", "utf-8", "hex")
 
+NO_KEY = "-"
 SHOWN_BYTES_MAX = 4096
 """Bytes of a payload that a page shows. The full payload is available as a download."""
 
@@ -40,9 +41,14 @@ def decoded(payload: bytes, wanted: Decoding = "auto", size_bytes: int = 0) -> D
     if wanted == "utf-8" or (wanted == "auto" and not text.startswith(("{", "["))):
         return Decoded(text, cut)
     try:
-        return Decoded(json.dumps(json.loads(text), ensure_ascii=False, indent=2), cut)
+        return Decoded(indented(text), cut)
     except ValueError, RecursionError:
         return Decoded(text, cut if is_cut or wanted == "auto" else "not JSON, shown as text")
+
+
+def indented(text: str) -> str:
+    """Formats a JSON text. Raises ValueError or RecursionError."""
+    return json.dumps(json.loads(text), ensure_ascii=False, indent=2)
 
 
 def is_binary(payload: bytes) -> bool:
@@ -53,7 +59,7 @@ def is_binary(payload: bytes) -> bool:
 
 def decoded_key(key: str | bytes | None) -> str:
     if key is None:
-        return "-"
+        return NO_KEY
     return key if isinstance(key, str) else f"0x{key.hex()}"
 
 

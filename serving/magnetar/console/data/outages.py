@@ -3,10 +3,21 @@
 Pure: this module does no I/O.
 """
 
+import re
+
 METADATA_STORE = "metadata store"
 """An error that contains these words comes from a broker that is running but cannot use the metadata store."""
 
 REMEMBERED_S = 15.0
+
+NOT_RESPONDING = "the cluster is not responding: check that the brokers are running and reachable from the console"
+_GRPC_STATUS = re.compile("status=`(UNAVAILABLE|DEADLINE_EXCEEDED|CANCELLED|UNKNOWN|INTERNAL)`")
+
+
+def readable(error: object) -> str:
+    """Returns the text of an error, unless it only repeats what gRPC says about a failed connection."""
+    text = str(error)
+    return NOT_RESPONDING if _GRPC_STATUS.search(text) and METADATA_STORE not in text else text
 
 
 class MetadataOutage:

@@ -11,7 +11,9 @@ import asyncio
 import logging
 import time
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Hashable
+from collections.abc import Awaitable, Callable, Hashable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, TypeVar, cast
@@ -24,9 +26,11 @@ from magnetar.client import (
     MagnetarError,
     NotAuthorized,
     RetriableError,
+    SubscriptionNotFound,
+    TopicNotFound,
 )
 from magnetar.console.data.downloads import DOWNLOADS_AT_ONCE
-from magnetar.console.data.outages import MetadataOutage
+from magnetar.console.data.outages import MetadataOutage, readable
 from magnetar.runtime.waits import listening
 
 EVERY_S = 2.0
@@ -73,6 +77,7 @@ class Seen[T]:
         is_refused: Whether the cluster rejected the request for lack of a token or a permission.
         is_outage: Whether the last request failed because the cluster is unavailable.
         is_overdue: Whether `value` is older than its query's refresh interval allows.
+        is_gone: Whether the topic or the subscription does not exist.
     """
 
     value: T | None
@@ -81,6 +86,18 @@ class Seen[T]:
     is_refused: bool = False
     is_outage: bool = field(default=False, compare=False)
     is_overdue: bool = field(default=False, compare=False)
+    is_gone: bool = field(default=False, compare=False)
+
+
+_used: ContextVar[list[Seen[Any]]] = ContextVar("used responses")
+
+
+@contextmanager
+def responses_used() -> Iterator[list[Seen[Any]]]:
+    """Collects every response that a cache returns within the block, so that no page can hide a stale one."""
+    used: list[Seen[Any]] = []
+    with _used.set(used):
+        yield used
 
 
 class _Query:
@@ -89,7 +106,7 @@ class _Query:
         self.problem = ""
         self.answered_at = self.due_at = self.page_due_at = self.took_s = 0.0
         self.task: asyncio.Task[None] | None = None
-        self.is_outdated = self.is_refused = self.is_outage = False
+        self.is_outdated = self.is_refused = self.is_outage = self.is_gone = False
 
 
 class QueryCache:
@@ -128,7 +145,10 @@ class QueryCache:
             await asyncio.wait({query.task}, timeout=PAGE_WAIT_S)
         age_s = self._now() - query.answered_at if query.answered_at else 0.0
         is_overdue = age_s > every_s + OVERDUE_S
-        return Seen(cast("T | None", query.value), query.problem, age_s, query.is_refused, query.is_outage, is_overdue)
+        value = cast("T | None", query.value)
+        seen = Seen(value, query.problem, age_s, query.is_refused, query.is_outage, is_overdue, query.is_gone)
+        _used.get([]).append(seen)
+        return seen
 
     def renew(self) -> None:
         """Expires all responses after a change, including responses in flight, which may predate the change."""
@@ -143,7 +163,7 @@ class QueryCache:
 
     async def _ask(self, query: _Query, ask: Callable[[], Awaitable[Any]], every_s: float, limit_s: float) -> None:
         limit_s = max(limit_s, self.response_s, every_s if every_s >= LARGE_QUERY_S else 0.0)
-        is_outage = False
+        is_outage = is_gone = False
         try:
             async with self._slots:
                 began = self._now()
@@ -157,17 +177,19 @@ class QueryCache:
         except (TimeoutError, RetriableError) as error:
             is_outage = True
             known = self._metadata.error(self._now())
-            query.problem = known or str(error) or f"the cluster did not respond within {limit_s:g} s"
+            query.problem = known or readable(error) or f"the cluster did not respond within {limit_s:g} s"
         except NotAuthorized as error:
             query.value, query.answered_at, query.is_refused = None, 0.0, True
             query.problem = str(error)
+        except (TopicNotFound, SubscriptionNotFound) as error:
+            query.value, query.answered_at, query.problem, is_gone = None, 0.0, str(error), True
         except MagnetarError as error:
             query.problem = str(error)
         except Exception as error:
             log.exception("the console could not query the cluster")
             query.problem = f"internal error, please report it: {type(error).__name__}: {error}"
         finally:
-            query.task, query.is_outage = None, is_outage
+            query.task, query.is_outage, query.is_gone = None, is_outage, is_gone
             pause_s = min(every_s, RETRY_S) if query.problem else max(every_s, SHARE_MIN * query.took_s)
             if query.is_outdated:
                 pause_s = 0.0

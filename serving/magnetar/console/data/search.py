@@ -10,17 +10,14 @@ Messages from several shards are shown in order of publish time. Across windows,
 Pure: this module does no I/O.
 """
 
-import json
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
-from functools import cached_property
 from typing import NamedTuple, TypeAlias
 
 from magnetar.client import MessageId, ShardDescription, TopicDescription
 from magnetar.console.data.decoding import SHOWN_BYTES_MAX
-from magnetar.wire import filters
 from magnetar.wire.slots import slot_of
 
 SHOWN_MAX = 50
@@ -177,34 +174,6 @@ def message_bytes(shard: ShardDescription) -> int:
     if not messages and shard.archive is not None:
         return shard.archive.bytes // max(1, shard.archive.end_offset - shard.archive.start_offset)
     return sum(segment.bytes for segment in shard.segments) // max(1, messages)
-
-
-@dataclass(frozen=True)
-class Filter:
-    """What a message must have. An empty value matches anything.
-
-    Attributes:
-        contains: Text in the payload, where it may have the escapes of a JSON string.
-        properties: Conditions on the properties (`conditions.py`).
-        fields: Conditions on the fields of the decoded payload. `matches` does not check them.
-    """
-
-    key: str = ""
-    contains: str = ""
-    properties: filters.Filter = ()
-    fields: filters.Filter = ()
-
-    def matches(self, key: str | bytes | None, payload: bytes, properties: Mapping[str, str] | None = None) -> bool:
-        return (
-            (not self.key or key == self.key)
-            and any(form in payload for form in self._forms)
-            and filters.matches(self.properties, properties)
-        )
-
-    @cached_property
-    def _forms(self) -> set[bytes]:
-        """Python's JSON escapes every character outside ASCII, but pages show those characters as they are."""
-        return {self.contains.encode(errors="replace"), json.dumps(self.contains)[1:-1].encode()}
 
 
 def beginning(payload: bytes) -> bytes:

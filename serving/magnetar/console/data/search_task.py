@@ -25,12 +25,14 @@ from magnetar.client import (
     Schema,
     TopicDescription,
 )
-from magnetar.console.data.conditions import has_fields
+from magnetar.console.data.conditions import has_fields, has_properties
+from magnetar.console.data.decoding import SHOWN_BYTES_MAX
+from magnetar.console.data.filter import Filter
+from magnetar.console.data.outages import readable
 from magnetar.console.data.schema_decoding import registered_value
 from magnetar.console.data.search import (
     DOWNLOADED_MAX,
     SHOWN_MAX,
-    Filter,
     FoundMessage,
     Left,
     Range,
@@ -48,6 +50,7 @@ MESSAGES_MAX = 50_000
 BYTES_MAX = 64 << 20
 """Limit on the bytes that a search reads plus the bytes that it keeps for a download."""
 SHARDS_AT_ONCE = 8
+DECODED_AT_ONCE = 16
 WINDOW_BYTES_MAX = 16 << 20
 """The size limit of a window (a range of offsets).
 
@@ -101,6 +104,7 @@ class Searches:
         filter: Filter,
         shard: int | None = None,
         *,
+        until: datetime | None = None,
         is_download: bool = False,
     ) -> Result:
         """Searches a topic.
@@ -109,6 +113,7 @@ class Searches:
             start: `latest` to search backwards, or `earliest`, a time or a message id to search forwards.
             rest: Where an earlier search stopped.
             shard: The only shard to search.
+            until: Leaves out the messages that were published at this time or later.
             is_download: Whether to find up to DOWNLOADED_MAX messages, with their download lines.
 
         Raises:
@@ -118,9 +123,13 @@ class Searches:
             MagnetarError: The cluster returned an error.
         """
         ends = asyncio.get_running_loop().time() + SEARCH_S
-        whole = ranges(topic, filter.key, shard)
+        whole = ranges(topic, filter.exact_key, shard)
         is_backward = start == "latest"
         async with self._slot():
+            if until is not None:
+                async with asyncio.timeout_at(ends):
+                    later = await self._since(topic.topic, until, whole)
+                whole = {id: Range(one.start, min(one.end, later[id].start)) for id, one in whole.items()}
             if rest:
                 left = left_of(whole, rest, is_backward=is_backward)
                 if not is_backward and not isinstance(start, MessageId):
@@ -166,7 +175,7 @@ class Searches:
             except NotAuthorized:
                 raise
             except MagnetarError as error:
-                problem = str(error)
+                problem = readable(error)
             else:
                 search = search.after(windows, found)
             if not problem and (budget.messages <= 0 or budget.bytes <= 0):
@@ -232,14 +241,18 @@ class Searches:
 
 
 async def _matches(filter: Filter, message: Message, budget: _Budget) -> bool:
-    if not filter.matches(message.key, message.payload, message.properties if filter.properties else None):
+    if not filter.has_key(message.key) or (
+        filter.properties and not has_properties(filter.properties, message.properties)
+    ):
         return False
-    if not filter.fields:
+    if not filter.contains and not filter.fields:
         return True
-    if message.deleted:
+    if budget.messages % DECODED_AT_ONCE == 0 or len(message.payload) > SHOWN_BYTES_MAX:
+        await asyncio.sleep(0)  # Decoding a whole window at once would delay other pages, and the time limit.
+    value = registered_value(message)
+    if message.deleted or not filter.has_text(message.payload, value):
         return False
-    await asyncio.sleep(0)  # Decoding a whole window at once would delay other pages, and the time limit.
-    found = has_fields(filter.fields, registered_value(message) or message.payload)
+    found = not filter.fields or has_fields(filter.fields, value or message.payload)
     budget.has_undecoded |= found is None
     return bool(found)
 

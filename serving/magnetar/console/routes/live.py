@@ -15,14 +15,17 @@ from magnetar.client import (
     SubscriptionMatches,
     SubscriptionSummary,
     TopicDescription,
+    UndoableChange,
 )
 from magnetar.console.data.history import BUSIEST, FINE, Resolution, TrafficHistory
 from magnetar.console.data.history_clock import now_s
 from magnetar.console.data.query_cache import ClusterAccess, Seen
+from magnetar.console.data.waiting_letters import WaitingLetters, default_topic, named_topics, waiting_letters
 from magnetar.console.http.permissions import Permissions
 from magnetar.console.routes.request import PageOf, number_in, paging_of, topic_of
 from magnetar.console.views.access import access_page, has_permission
 from magnetar.console.views.cluster import cluster_page
+from magnetar.console.views.dead_letters import with_dead_letters
 from magnetar.console.views.groups import groups_page
 from magnetar.console.views.rebalance import operation_page
 from magnetar.console.views.schemas import schemas_page, subject_page
@@ -46,12 +49,14 @@ from magnetar.console.views.topic import (
 )
 from magnetar.console.views.topic_list import TopicRow, select, topics_page
 from magnetar.console.views.traffic import backlog_charts, resolution_of, traffic_charts, with_traffic
+from magnetar.console.views.undo import UNDO_PATH, gone_page, undo_page
 from magnetar.console.widgets.page import (
     Page,
     change_path,
     messages_path,
 )
 from magnetar.console.widgets.paging import ROWS_PER_PAGE
+from magnetar.wire.names import REDRIVE
 
 NAMES_S = 30.0
 """Interval between queries for the names of all topics, or for the state of all ledgers."""
@@ -60,6 +65,9 @@ HEALTH_S = 5.0
 
 LISTS_S = 10.0
 """Interval between queries for the lists of consumer groups, schemas, grants and tokens, and for the archive."""
+
+DEAD_LETTER_TOPICS = 1_000
+"""The number of dead letter topics among which those of a subscription are looked for."""
 
 LARGEST = 1_000
 """The number of topics that are ranked by size."""
@@ -80,7 +88,7 @@ class LivePages:
         self._history = history
         self._admin, self._responses = own.client.admin, own.responses
         self._cluster, self._shared = shared.client.admin, shared.responses
-        self._scans = shared
+        self._own, self._scans = own, shared
         self._permissions = permissions
         self._may_change_servers = permissions.changes and permissions.servers
 
@@ -96,6 +104,7 @@ class LivePages:
             "/groups": self.groups,
             "/schemas": self.schemas,
             "/schemas/subject": self.subject,
+            UNDO_PATH: self.undo,
             "/storage": self.storage,
             "/bookies/{bookie}": self.bookie,
             "/rebalancing/{operation}": self.operation,
@@ -157,6 +166,8 @@ class LivePages:
     async def topic(self, request: Request) -> Page:
         name = topic_of(request)
         row, bookies = await asyncio.gather(self._topic_row(name), self._bookies())
+        if row.topic.is_gone:
+            return await self._gone(name)
         actions = [("Messages", messages_path(name))] if self._permissions.messages else []
         if self._permissions.changes:
             actions += topic_actions(name, row.subscriptions)
@@ -164,6 +175,15 @@ class LivePages:
         is_seen = row.topic.value is not None
         charts = traffic_charts(self._history, name, now_s(), _resolution(request)) if is_seen else []
         return topic_page(name, row.topic, row.subscriptions, actions, charts, bookies)
+
+    async def _undoable(self, topic: str | None = None) -> Seen[list[UndoableChange]]:
+        return await self._own.scan(("undoable", topic), lambda admin: admin.topics.undoable(topic), HEALTH_S)
+
+    async def _gone(self, topic: str, subscription: str | None = None) -> Page:
+        return gone_page(topic, subscription, await self._undoable(topic), may_change=self._permissions.changes)
+
+    async def undo(self, request: Request) -> Page:
+        return undo_page(await self._undoable(), paging_of(request), may_change=self._permissions.changes)
 
     async def shard(self, request: Request) -> Page:
         name, id = topic_of(request), request.path_params["shard"]
@@ -176,6 +196,8 @@ class LivePages:
         described = await get(
             ("subscription", topic, name), lambda: subscriptions.describe(topic, name, open_only=True)
         )
+        if described.is_gone:
+            return await self._gone(topic, name)
         if described.value is None:
             return Page(name, empty(described, ""), missing([described]))
         charts = backlog_charts(self._history, topic, name, now_s(), _resolution(request))
@@ -185,7 +207,30 @@ class LivePages:
             return group_page(topic, described, layout.partitions if layout else (), charts, actions)
         causes = await get(("causes", topic, name), lambda: subscriptions.explain(topic, name, open_only=True))
         actions = subscription_actions(topic, described.value) if self._permissions.changes else []
-        return subscription_page(topic, name, described, causes, actions, charts)
+        page = subscription_page(topic, name, described, causes, actions, charts)
+        if name == REDRIVE:
+            return with_dead_letters(page, None, [await self._letters(topic)], self._permissions)
+        if described.value.type == "stream":
+            return page
+        letters = await asyncio.gather(*map(self._letters, await self._dead_letter_topics(topic, name)))
+        return with_dead_letters(page, (topic, name), letters, self._permissions)
+
+    async def _dead_letter_topics(self, topic: str, subscription: str) -> list[str]:
+        """Consumers choose the topic, so a topic with another name than the default is found only by its letters."""
+        topics = [default] if (default := default_topic(topic, subscription)) else []
+        if self._permissions.messages:
+            found = await self._scans.scan(
+                "dead letter topics",
+                lambda admin: admin.subscriptions.search(REDRIVE, count=DEAD_LETTER_TOPICS),
+                LISTS_S,
+            )
+            matches = found.value.matches if found.value else ()
+            topics += named_topics(topic, (one.topic for one in matches if one.subscription == REDRIVE))
+        return topics
+
+    async def _letters(self, dead_topic: str) -> Seen[WaitingLetters]:
+        ask = partial(waiting_letters, self._own.client, dead_topic, reads=self._permissions.messages)
+        return await self._responses.get(("waiting letters", dead_topic), ask, HEALTH_S)
 
     async def groups(self, request: Request) -> Page:
         paging = paging_of(request)

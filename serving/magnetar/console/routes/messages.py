@@ -3,6 +3,8 @@
 import asyncio
 import time
 from collections.abc import Mapping
+from contextlib import suppress
+from datetime import UTC, datetime
 from typing import cast
 
 from starlette.requests import Request
@@ -12,23 +14,30 @@ from magnetar.client import (
     EARLIEST,
     LATEST,
     Client,
+    ClusterUnavailable,
     MagnetarError,
     Message,
+    MessageId,
     MessageLocation,
     NotAuthorized,
     SchemaMismatch,
 )
+from magnetar.client._tooling.admin import dead_letter_origin
 from magnetar.console.data.conditions import parse_conditions
 from magnetar.console.data.downloads import file
+from magnetar.console.data.filter import Filter
+from magnetar.console.data.outages import readable
 from magnetar.console.data.query_cache import SEARCHES_AT_ONCE
 from magnetar.console.data.schema_decoding import avro_value, registered_value
-from magnetar.console.data.search import Filter, ranges
+from magnetar.console.data.search import Search, ranges
 from magnetar.console.data.search_task import SEARCH_S, Result, Searches, Start, TooBusy
-from magnetar.console.routes.request import PageOf, is_from_elsewhere, topic_of
-from magnetar.console.views.messages import message_page, messages_page
+from magnetar.console.data.waiting_letters import waiting_among
+from magnetar.console.routes.request import PageOf, is_from_elsewhere, number_in, topic_of
+from magnetar.console.views.messages import download_path, message_page, messages_page
 from magnetar.console.widgets.form import Values
 from magnetar.console.widgets.page import Page, Remark, remark
-from magnetar.text.position import message_id, parse_position
+from magnetar.text.format import number_of
+from magnetar.text.position import message_id, parse_past_time, parse_position
 
 _BUSY = f"{SEARCHES_AT_ONCE} searches are already running: try again in a few seconds"
 _UNDECODED = "Some messages were left out, because they are not JSON and no stored schema decodes them"
@@ -66,35 +75,62 @@ class MessagePages:
             stored=stored,
             took_s=time.monotonic() - began,
             remarks=[remark("warn", text) for text in warnings],
+            waiting=await self._waiting(topic, result.search),
         )
 
+    async def _waiting(self, topic: str, search: Search) -> Mapping[MessageId, bool] | None:
+        """Returns whether each dead letter is still waiting, as far as that is known, or None if there are none."""
+        ids = [one.id for one in search.found if any(dead_letter_origin(one.properties))]
+        if ids:
+            with suppress(MagnetarError):
+                return await waiting_among(self._client, topic, ids)
+        return {} if ids else None
+
     async def download(self, request: Request) -> Response:
-        """Runs the same search as the page and sends the matches as a file with one JSON object per line."""
+        """Runs the same search as the page and sends the matches as a file with one JSON object per line.
+
+        If the file lacks matches, its name says so, and the header `Link` leads to the next part.
+        """
         if not self._shows_messages or is_from_elsewhere(request):
             return PlainTextResponse("use the download link on the topic's Messages page\n", 404)
-        topic = topic_of(request)
+        topic, values = topic_of(request), dict(request.query_params)
         try:
-            result, _ = await self._search(topic, dict(request.query_params), is_download=True)
+            result, _ = await self._search(topic, values, is_download=True)
         except (ValueError, TooBusy, TimeoutError, MagnetarError) as error:
             return _failed_download(error)
-        if result.problem and not result.search.found:  # An empty file would suggest that no message matches.
+        if result.problem and not result.search.searched:  # The next part would begin at the same message.
             return PlainTextResponse(f"the search stopped before it found a message: {result.problem}\n", 503)
-        # The file name shows whether the search stopped before the end.
-        name = topic.rpartition("/")[2] + ("-part" if result.search.rest() else "")
+        part, rest = number_in(request, "part") or 1, result.search.rest()
+        is_whole = not rest and "rest" not in values
+        name = topic.rpartition("/")[2] + ("" if is_whole else "-part" if part == 1 else f"-part{part}") + ".jsonl"
         found = result.search.found[::-1] if result.search.is_backward else result.search.found
-        return file([one.line for one in found], f"{name}.jsonl")
+        response = file([one.line for one in found], name)
+        extent = "The search has not reached its end." if rest else "The download is complete."
+        contents = f"{name} has {number_of(len(found), 'message')}. {extent}"
+        response.headers["Magnetar-Contents"] = f"{contents} {_UNDECODED}." if result.has_undecoded else contents
+        if rest:
+            response.headers["Link"] = f'<{download_path(topic, values, rest, part + 1)}>; rel="next"'
+        return response
 
     async def _search(self, topic: str, values: Values, *, is_download: bool = False) -> tuple[Result, int]:
         """Returns the search result and the message count of the searched shards. Raises like `Searches.run`."""
         start = _start(values.get("from") or "latest")
-        conditions = (parse_conditions(values.get(name, "")) for name in ("properties", "fields"))
-        found = Filter(values.get("key", ""), values.get("contains", ""), *conditions)
-        shard = _shard(values.get("shard", ""))
+        properties, fields = (parse_conditions(values.get(name, "")) for name in ("properties", "fields"))
+        found = Filter(values.get("key", ""), values.get("contains", ""), properties, fields, values.get("as") == "hex")
+        shard, until = _shard(values.get("shard", "")), _end(values.get("until", ""))
         described = await self._client.admin.topics.describe(topic, open_only=True)
+        if not all(one.end_known for one in described.shards):
+            described = await self._client.admin.topics.describe(topic)
+        whole = ranges(described, found.exact_key, shard)
+        if unknown := [one.shard for one in described.shards if one.shard in whole and not one.end_known]:
+            raise ClusterUnavailable(
+                f"shard {unknown[0]} is unavailable, so the search would lack its messages: try again, or enter "
+                "another shard"
+            )
         result = await self._searches.run(
-            described, start, values.get("rest", ""), found, shard, is_download=is_download
+            described, start, values.get("rest", ""), found, shard, until=until, is_download=is_download
         )
-        return result, sum(one.messages for one in ranges(described, found.key, shard).values())
+        return result, sum(one.messages for one in whole.values())
 
     async def message(self, request: Request) -> Page:
         id = message_id(request.path_params["id"])
@@ -103,7 +139,7 @@ class MessagePages:
         try:
             found = await self._client.admin.subscriptions.locate(id)
         except MagnetarError as error:
-            return Page(f"Message {id}", remarks=[remark("bad", str(error))], is_live=False)
+            return Page(f"Message {id}", remarks=[_problem(error)], is_live=False)
         remarks: list[Remark] = []
         message = None
         try:
@@ -151,6 +187,14 @@ def _start(text: str) -> Start:
     return cast("Start", position)
 
 
+def _end(text: str) -> datetime | None:
+    """Parses the time at which a search ends. Returns None if the text is empty. Raises ValueError."""
+    until = parse_past_time(text, datetime.now(UTC), lambda _note: None)
+    if until is None and text.strip():
+        raise ValueError(f"{text!r} is not a time: use one such as 2026-12-20 13:00")
+    return until
+
+
 def _shard(text: str) -> int | None:
     """Parses a shard id. Returns None if the text is empty. Raises ValueError."""
     if not text.strip():
@@ -168,4 +212,4 @@ def _failed_download(error: Exception) -> Response:
 def _problem(error: Exception) -> Remark:
     if isinstance(error, TooBusy):
         return remark("warn", _BUSY)
-    return remark("bad", _SILENT if isinstance(error, TimeoutError) else str(error))
+    return remark("bad", _SILENT if isinstance(error, TimeoutError) else readable(error))

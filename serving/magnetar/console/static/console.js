@@ -1,73 +1,88 @@
-// Keeps the page current: fetches its URL periodically, and replaces the content if it has changed.
+// Keeps the page current, or says in the bar at the top of the window that it is not.
 // Keyboard shortcuts, except in form fields: "/" focuses the search field, and "p" pauses the updates.
 "use strict";
 
 const EVERY_MS = 2000;
-const MISSED_MAX = 3;
+const TIMEOUT_MS = 15000;  // A page that follows a topic can search for 10 s.
+const LATE_MS = 8000;
+const SNAPSHOT_MS = 60000;
 const content = document.getElementById("content");
 const stale = document.getElementById("stale");
-let paused = false;
-let missed = 0;
+const isLive = content.hasAttribute("data-live");
+let serverNotice = stale.textContent;
 let updatedAt = new Date();
+let paused = false;
+let failed = false;
+let updating = false;
 
-function say(text) {
+function notice() {
+  const age = Date.now() - updatedAt;
+  const since = `This page was last updated at ${updatedAt.toLocaleTimeString()}.`;
+  if (!isLive) return age > SNAPSHOT_MS && content.querySelector("section") ? `${since} It does not refresh.` : "";
+  if (paused) return `Updates are paused: press p to resume. ${since}`;
+  if (failed) return `The console is not responding. ${since}`;
+  return age > LATE_MS ? `Waiting for the console. ${since}` : serverNotice;
+}
+
+function showNotice() {
+  const text = notice();
   stale.hidden = text === "";
   if (stale.textContent !== text) stale.textContent = text;
 }
 
-// Replacing the content would discard the user's text selection or form input.
-function isInUse() {
-  if (document.activeElement.matches("main input, main select, main textarea")) return true;
-  const selection = getSelection();
-  return !selection.isCollapsed && content.contains(selection.anchorNode);
-}
-
-function replace(text) {
-  const page = new DOMParser().parseFromString(text, "text/html").getElementById("content");
-  if (page === null) return;
-  for (const details of page.querySelectorAll("details")) details.open = document.getElementById(details.id)?.open;
-  if (page.innerHTML === content.innerHTML) return;
-  const folded = document.activeElement.matches("summary") ? document.activeElement.parentElement.id : null;
-  const links = () => [...content.querySelectorAll("a")];
-  const href = content.contains(document.activeElement) ? document.activeElement.getAttribute("href") : null;
-  content.replaceChildren(...page.childNodes);
-  if (folded !== null) document.getElementById(folded)?.firstElementChild.focus({ preventScroll: true });
-  if (href !== null) links().find((link) => link.getAttribute("href") === href)?.focus({ preventScroll: true });
+// Idiomorph changes only the nodes that differ, and finds them by their ids. That keeps the focus, the selection and
+// the scroll position. Forms and expanded details belong to the user.
+function patch(page) {
+  const focused = document.activeElement;
+  const href = focused.getAttribute("href");
+  Idiomorph.morph(content, page.getElementById("content"), {
+    callbacks: {
+      beforeNodeMorphed: (node) => node.nodeName !== "FORM",
+      beforeAttributeUpdated: (name) => name !== "open",
+    },
+  });
+  // If "Drain" has become "Stop draining", the Enter key must not follow a link that the user did not choose.
+  if (href !== null && (document.activeElement !== focused || focused.getAttribute("href") !== href)) {
+    const same = [...content.querySelectorAll("a")].find((link) => link.getAttribute("href") === href);
+    (same ?? content).focus({ preventScroll: true });
+  }
 }
 
 async function update() {
-  if (!content.hasAttribute("data-live") || document.hidden || paused || isInUse()) return;
+  if (!isLive || document.hidden || paused || updating) return;
+  updating = true;
   try {
-    const response = await fetch(location.href, { signal: AbortSignal.timeout(5000) });
+    const response = await fetch(location.href, { signal: AbortSignal.timeout(TIMEOUT_MS) });
     if (response.status === 401) return location.reload();  // The session has expired.
     if (!response.ok) throw new Error(response.status);
-    const text = await response.text();
-    if (paused || isInUse()) return;
-    replace(text);
-    updatedAt = new Date();
-    missed = 0;
-    say("");
+    const page = new DOMParser().parseFromString(await response.text(), "text/html");
+    if (paused) return;
+    patch(page);
+    [serverNotice, updatedAt, failed] = [page.getElementById("stale").textContent, new Date(), false];
   } catch {
-    missed += 1;
-    if (missed >= MISSED_MAX) say(`The console server is not responding. This page was last updated at ${updatedAt.toLocaleTimeString()}.`);
+    failed = true;
+  } finally {
+    updating = false;
+    showNotice();
   }
 }
 
-async function run() {
-  for (;;) {
-    await new Promise((done) => setTimeout(done, EVERY_MS));
-    await update();
-  }
+function refresh() {
+  showNotice();
+  update();
 }
+
+setInterval(refresh, EVERY_MS);
+document.addEventListener("visibilitychange", refresh);
 
 document.addEventListener("keydown", (event) => {
   if (event.ctrlKey || event.metaKey || event.altKey || event.target.matches("input, textarea, select")) return;
   if (event.key === "/") {
     event.preventDefault();
-    document.querySelector("input[type=search]").focus();
+    document.querySelector("input[type=search]")?.focus();
   } else if (event.key === "p") {
     paused = !paused;
-    say(paused ? "Updates are paused. Press p to resume." : "");
+    refresh();
   }
 });
 
@@ -76,5 +91,3 @@ content.addEventListener("input", (event) => {
   const [form, confirm] = content.querySelectorAll("form");
   if (confirm && event.target.form === form) confirm.querySelector("button").disabled = true;
 });
-
-run();

@@ -8,8 +8,8 @@ from datetime import datetime
 from typing import TYPE_CHECKING
 from urllib.parse import urlencode
 
+from magnetar.client._tooling.admin import dead_letter_origin
 from magnetar.console.data.decoding import DECODINGS, Decoding, decoded, decoded_key, is_binary
-from magnetar.console.data.search import DOWNLOADED_MAX
 from magnetar.console.widgets.form import FormField, PageForm, Values
 from magnetar.console.widgets.page import (
     Cell,
@@ -26,10 +26,10 @@ from magnetar.console.widgets.page import (
     topic_path,
 )
 from magnetar.text.format import human_bytes, number_of
-from magnetar.text.position import HINT
+from magnetar.text.position import HINT, parse_time
 
 if TYPE_CHECKING:
-    from magnetar.client import Message, MessageLocation, MessagePlace
+    from magnetar.client import Message, MessageId, MessageLocation, MessagePlace
     from magnetar.console.data.search import FoundMessage, Search
 
 LINE_LENGTH = 300
@@ -40,9 +40,10 @@ FOLLOW = "follow"
 
 _FIELDS = (
     FormField("from", "from", "latest", hint=HINT),
-    FormField("key", "key", hint="exact match"),
+    FormField("until", "until", hint="a time in UTC; default: now"),
+    FormField("key", "key", hint="the whole key, as it is listed"),
     FormField("contains", "contains", hint="text in the payload"),
-    FormField("fields", "fields", hint='such as total=10 user.name="Ann Lee"'),
+    FormField("fields", "fields", hint='such as total>=10 user.name="Ann Lee"'),
     FormField("properties", "properties", hint="or Kafka headers, such as type=paid"),
     FormField("shard", "shard", hint="default: all shards"),
     FormField("as", "show as", "auto", "select", choices=DECODINGS),
@@ -65,12 +66,14 @@ def messages_page(
     stored: int = 0,
     took_s: float = 0.0,
     remarks: Sequence[Remark] = (),
+    waiting: Mapping[MessageId, bool] | None = None,
 ) -> Page:
     """Builds the page with the search form and the matching messages.
 
     Args:
         search: The search, or None if it was rejected or has not started.
         stored: The number of messages in the shards that were searched.
+        waiting: If the messages are dead letters, whether each is still waiting to be republished.
     """
     path = messages_path(topic)
     rest = "" if search is None else search.rest()
@@ -78,20 +81,36 @@ def messages_page(
     if search is not None and rest:
         age = "older" if search.is_backward else "newer"
         further = [(f"Search {age} messages", f"{path}?{_with(values, rest)}")]
-    if search is not None and search.found:
-        same = _with(values, values.get("rest", ""))
-        further.append((f"Download as JSON Lines (up to {DOWNLOADED_MAX:,} messages)", f"{path}/download?{same}"))
+    if search is not None and (search.found or rest or "rest" in values):
+        further.append(("Download all matches as JSON Lines", download_path(topic, values)))
     return Page(
         f"Messages of {short(topic)}",
-        summary="" if search is None else _summary(search, stored, took_s),
+        summary="" if search is None else _summary(search, stored, took_s, is_continued="rest" in values),
         actions=[(f"Topic {short(topic)}", topic_path(topic)), *_follow(path, values, search)],
         remarks=remarks,
         form=PageForm([field.filled(values) for field in _FIELDS], "Search"),
-        sections=[] if search is None else [_list(search, decoding_of(values), is_all=not rest)],
+        sections=[] if search is None else [_list(search, values, waiting)],
         links=further,
-        command=command("read", short(topic), "--from", "earliest", "--count", "10"),
+        command=_command(topic, values),
         is_live=FOLLOW in values,
     )
+
+
+def download_path(topic: str, values: Values, rest: str = "", part: int = 1) -> str:
+    """Returns the URL of a search's download. It begins where the search did, whichever page of it is shown."""
+    return f"{messages_path(topic)}/download?{_with({**values, 'part': str(part) if rest else ''}, rest)}"
+
+
+def _command(topic: str, values: Values) -> str:
+    """Returns the command that prints the matches, or "" if there is none. `magnetar read` has no filters."""
+    start = values.get("from", "").strip() or "latest"
+    if any(values.get(field.name, "").strip() for field in _FIELDS if field.name not in ("from", "as")):
+        return ""
+    if FOLLOW in values:
+        return command("read", short(topic), "--from", "latest", "--follow")
+    if start in ("latest", "earliest"):
+        return command("read", short(topic))
+    return command("read", short(topic), "--from", time.isoformat()) if (time := parse_time(start)) else ""
 
 
 def _follow(path: str, values: Values, search: Search | None) -> list[tuple[str, str]]:
@@ -110,22 +129,38 @@ def _with(values: Values, rest: str) -> str:
     return urlencode({**kept, "rest": rest} if rest else kept)
 
 
-def _summary(search: Search, stored: int, took_s: float) -> str:
+def _summary(search: Search, stored: int, took_s: float, *, is_continued: bool) -> str:
     shards = number_of(len(search.left), "shard")
     order = ". Results are in approximate order of publish time" if len(search.left) > 1 else ""
+    extent = "This is not the whole result" if is_continued or search.rest() else "This is the whole result"
     return (
-        f"Searched {search.searched:,} of {number_of(stored, 'message')} in {shards}, which took {took_s:.1f} s{order}"
+        f"{extent}: {number_of(len(search.found), 'message')}. Searched {search.searched:,} of "
+        f"{number_of(stored, 'message')} in {shards}, which took {took_s:.1f} s{order}"
     )
 
 
-def _list(search: Search, wanted: Decoding, *, is_all: bool) -> Section:
-    none = "No message matches." if is_all else "No message matches so far."
+def _list(search: Search, values: Values, waiting: Mapping[MessageId, bool] | None) -> Section:
+    none = "No message matches so far." if search.rest() else "No message matches."
+    none = "No further message matches." if "rest" in values and not search.rest() else none
+    letters = () if waiting is None else ("state", "reason")
     return Section(
         "",
-        ("published (UTC)", "id", "key", "message", "size"),
-        [_row(one, wanted) for one in search.found],
+        ("published (UTC)", "id", "key", "message", "size", *letters),
+        [
+            (*_row(one, decoding_of(values)), *(() if waiting is None else _letter(one, waiting)))
+            for one in search.found
+        ],
         none if search.searched else "There are no messages in this range.",
     )
+
+
+def _letter(one: FoundMessage, waiting: Mapping[MessageId, bool]) -> tuple[Cell, Cell]:
+    reason = Cell(dead_letter_origin(one.properties)[-1] or "-", is_code=True)
+    if one.id not in waiting:
+        return Cell("unknown", tone="muted"), reason
+    if waiting[one.id]:
+        return Cell("waiting", tone="warn", is_state=True), reason
+    return Cell("republished or skipped", tone="muted", is_state=True), reason
 
 
 def _row(one: FoundMessage, wanted: Decoding) -> Sequence[Cell]:

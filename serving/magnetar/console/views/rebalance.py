@@ -44,7 +44,8 @@ def automatic_section(automatic: Seen[AutoBalancing]) -> Section:
         Cell("unknown", tone="muted") if found.skew is None else measured(f"{100 * found.skew:.0f} %"),
         measured(human_throttle(found.throttle, found.adaptive)),
     )
-    return Section(title, columns, [row], "", [remark("warn" if tone == "warn" else "", found.reason)])
+    note = "The skew is that of the last automatic check."
+    return Section(title, columns, [row], "", [remark("warn" if tone == "warn" else "", found.reason)], note)
 
 
 def operations_section(operations: Seen[list[RebalanceOperation]]) -> Section:

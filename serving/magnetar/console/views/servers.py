@@ -224,6 +224,8 @@ _TONES: dict[str, Tone] = {"WRITABLE": "", "LOST": "bad", "READ_ONLY": "bad"}
 def _bookie_state(bookie: BookieDescription) -> Cell:
     state = "down" if bookie.state == "LOST" else bookie.state.lower().replace("_", "-")
     tone = _TONES.get(bookie.state, "warn")
+    if bookie.state == "DRAINING" and not bookie.ledgers and not bookie.copies:
+        return Cell("drained", "can be stopped", tone="muted", is_state=True)
     if bookie.cordoned:
         state, tone = "cordoned" if bookie.state == "WRITABLE" else f"{state}, cordoned", tone or "warn"
     return Cell(state, tone=tone, is_state=True)

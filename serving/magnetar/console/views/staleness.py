@@ -16,6 +16,16 @@ if TYPE_CHECKING:
 LOADING = "Loading ..."
 
 
+def staleness(responses: Iterable[Seen[Any]]) -> str:
+    """Returns why a page with these responses is not current, or "" if it is."""
+    old = [one for one in responses if one.is_outage or (one.value is not None and (one.problem or one.is_overdue))]
+    if not old:
+        return ""
+    cause = "The cluster is not responding." if any(one.is_outage for one in old) else "Some data is not current."
+    age_s = max(one.age_s for one in old)
+    return f"{cause} This page shows data from {human_seconds(age_s)} ago." if age_s else cause
+
+
 def missing(responses: Iterable[Seen[Any]]) -> list[Remark]:
     """Returns one remark for each distinct reason why a response is missing or stale. An outage is one reason."""
     seen = list(responses)

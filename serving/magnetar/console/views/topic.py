@@ -29,6 +29,7 @@ from magnetar.console.widgets.page import (
     messages_path,
     number,
     pieces,
+    quoting,
     remark,
     shard_path,
     short,
@@ -353,7 +354,7 @@ def group_page(
                 Cell(member.client if member else "-"),
             )
         )
-    columns = ("partition", "shard", "committed offset", "end offset", "lag", "member", "client")
+    columns = ("partition", "shard", "next offset", "end offset", "lag", "member", "client")
     note = "To delete the group, use a Kafka tool such as kafka-consumer-groups."
     return Page(
         found.subscription,
@@ -380,7 +381,7 @@ def _lag(found: SubscriptionDescription) -> list[Figure]:
 def _why(causes: Seen[Sequence[Cause]]) -> Section:
     """Explains why messages wait. A cause may quote user text, so only remedies are scanned for commands."""
     remarks = [
-        Remark("", [Piece(_sentence(cause.text) + " "), *pieces(_sentence(cause.remedy))])
+        Remark("", [*quoting(_sentence(cause.text) + " "), *pieces(_sentence(cause.remedy))])
         for cause in causes.value or ()
     ]
     return Section("Delivery status", empty=empty(causes, "Messages are being delivered."), remarks=remarks)

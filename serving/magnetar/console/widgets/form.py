@@ -30,12 +30,16 @@ class FormField:
 
 @dataclass(frozen=True, slots=True)
 class PageForm:
-    """A form. If `is_change` is set, it is submitted by POST with the console's CSRF token."""
+    """A form. If `is_change` is set, it is submitted by POST with the console's CSRF token.
+
+    `target` is the fragment to which the browser scrolls in the response.
+    """
 
     fields: Sequence[FormField]
     button: str
     is_change: bool = False
     is_dangerous: bool = False
+    target: str = ""
 
 
 def hidden(values: Values) -> list[FormField]:

@@ -8,10 +8,10 @@ Pure: this module does no I/O.
 
 import re
 import shlex
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Literal
-from urllib.parse import quote
+from urllib.parse import quote, urlencode
 
 from magnetar.console.widgets.chart import Chart
 from magnetar.console.widgets.form import PageForm
@@ -76,6 +76,7 @@ class Remark:
     pieces: Sequence[Piece]
     href: str = ""
     folded: Sequence[Remark] = ()
+    link_text: str = "Details"
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,7 +103,7 @@ class Banner:
 class Section:
     """Remarks and a table under a heading. If there are neither, `empty` explains why and what to do.
 
-    `note` is shown below a table and explains it.
+    `note` is shown below a table and explains it. `links` has the text and URL of each button below that.
     """
 
     title: str
@@ -111,6 +112,7 @@ class Section:
     empty: str = ""
     remarks: Sequence[Remark] = ()
     note: str = ""
+    links: Sequence[tuple[str, str]] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,12 +136,14 @@ class Page:
         shards: A diagram of the topic's shards.
         segments: A diagram of where the segments are stored.
         form: The form above the sections and below the content.
-        confirm: The form below the sections, which applies the change that they preview.
+        preview: The sections that show what a change would do.
+        confirm: The form below the preview, which applies the change.
         content: The content of a message or a schema, with its line breaks.
         query: The text in the search field.
         command: The terminal command that shows the same information.
         is_live: Whether the browser refreshes the page periodically.
         urgent: The sections that are shown above the figures and charts.
+        staleness: Why the page is not current, or empty if it is. It stays in view while the user scrolls.
     """
 
     title: str
@@ -160,6 +164,8 @@ class Page:
     is_live: bool = True
     banners: Sequence[Banner] = ()
     urgent: Sequence[Section] = ()
+    preview: Sequence[Section] = ()
+    staleness: str = ""
 
 
 def number(value: int, *, tone: Tone = "") -> Cell:
@@ -209,6 +215,11 @@ def pieces(text: str) -> list[Piece]:
     return found
 
 
+def quoting(text: str) -> list[Piece]:
+    """Like `pieces`, for a sentence that may quote user text anywhere. Nothing in it counts as a command."""
+    return [Piece(f"`{one.text}`") if one.is_command else one for one in pieces(text)]
+
+
 def _is_command(text: str) -> bool:
     words = text.split(" ")
     return len(words) > _SHORTEST_COMMAND and words[0] == "magnetar" and all(map(_HARMLESS.fullmatch, words))
@@ -252,6 +263,12 @@ def operation_path(operation: str) -> str:
 def change_path(path: str, change: str) -> str:
     """Returns the URL of the page that changes the object shown at `path`."""
     return f"{path}/change/{change}"
+
+
+def restore_path(topic: str, options: Mapping[str, str]) -> str:
+    """Returns the URL of the preview of `topics restore` with these options. A flag has an empty value."""
+    query = urlencode({"topic": topic, **{name: value or "yes" for name, value in options.items()}})
+    return f"{change_path('/topics', 'restore')}?{query}#preview"
 
 
 def messages_path(topic: str) -> str:

@@ -208,7 +208,7 @@ def seek(
         for cursor in cursors:
             verb = "would move to" if dry_run else "is at"
             note(f"shard {cursor.shard} {verb} offset {cursor.floor:,} of {cursor.end_offset:,}")
-    undo.show(scope=seek_scope(position))
+    undo.show(scope=seek_scope(topic, position))
 
 
 @app.command("reset-offsets")

@@ -1,4 +1,4 @@
-"""`magnetar topics restore`, `topics cancel-restore` and `cluster undo-window`."""
+"""`magnetar topics restore`, `topics undoable`, `topics cancel-restore` and `cluster undo-window`."""
 
 import sys
 from collections.abc import Callable, Iterator
@@ -24,8 +24,7 @@ from magnetar.cli.framework.output import Size, emit_facts, emit_json, human_sec
 from magnetar.cli.framework.position import parse_time
 from magnetar.cli.framework.progress import progress_bar
 from magnetar.cli.framework.quantities import parse_period
-from magnetar.text.undo import policy_advice, reach_text
-from magnetar.wire.names import SCHEDULE_SUFFIX
+from magnetar.text.undo import change_options, change_text, policy_advice, reach_text, undo_command
 
 if TYPE_CHECKING:
     from magnetar.client import Client, RestoredTopic
@@ -51,7 +50,7 @@ def restore(
         bool, typer.Option("--former-filter", help="Undo only the filter changes of --subscription.")
     ] = False,
     last_positions: Annotated[
-        bool, typer.Option("--last-positions", help="Keep what was acknowledged between the time and the deletion.")
+        bool, typer.Option("--last-positions", help="Keep what was acknowledged from the time to the deletion or seek.")
     ] = False,
     merge: Annotated[
         bool, typer.Option("--merge", help="If clients have created the topic again, append its messages to the old.")
@@ -108,7 +107,7 @@ def _show(found: RestoredTopic, subscription: str | None, *, dry_run: bool) -> N
         note(f"subscription {subscription} has its backlog in {found.topic}; nothing was copied")
     elif subscription:
         note(f"delete the copy with `magnetar topics delete {found.topic}` when it has been consumed")
-    elif not found.topic.endswith(SCHEDULE_SUFFIX):
+    if found.reset_settings:
         note(policy_advice(found.topic, found.reset_settings))
 
 
@@ -132,6 +131,26 @@ def _facts(found: RestoredTopic, *, dry_run: bool) -> Iterator[tuple[str, object
     yield from ((f"{kind} messages", count) for kind, count in counts.items() if count)
     yield from (("problem", problem) for problem in found.problems)
     yield from (("notice", notice) for notice in found.notices)
+
+
+def undoable(
+    topic: Annotated[str | None, typer.Argument(help="List only the changes of this topic.")] = None,
+    output: OutputOption = Output.table,
+    server: ServerOption = DEFAULT_SERVER,
+    timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
+) -> None:
+    """Lists the deletions, seeks, skips and filter changes that can be undone, with the commands that undo them."""
+    changes = run_with_client(server, timeout, lambda client: client.admin.topics.undoable(topic))
+    commands = [undo_command(one.topic, change_options(one)) for one in changes]
+    if output is Output.json:
+        emit_json([{**plain(one), "command": words} for one, words in zip(changes, commands, strict=True)])
+        return
+    if not changes:
+        note("no change can be undone: `magnetar cluster undo-window` shows how far back undo reaches")
+    for one, words in zip(changes, commands, strict=True):
+        gone = "" if one.is_within_reach else ", although some data may be gone"
+        print(f"{one.time:%Y-%m-%d %H:%M:%S} UTC  {one.topic}: {change_text(one)}")
+        print(f"  undo it by {one.until:%Y-%m-%d %H:%M:%S} UTC{gone}: {words}")
 
 
 def cancel_restore(

@@ -8,9 +8,10 @@ from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from typing import NamedTuple
 
+from magnetar.client._admin.undo.changes import UndoableChange, undoable_change
 from magnetar.client._core.names import full_topic
 from magnetar.client._transport.admin_calls import AdminCalls
-from magnetar.client.errors import InvalidArgument, MagnetarError
+from magnetar.client.errors import InvalidArgument, MagnetarError, OperationRefused
 from magnetar.v1 import undo_pb2 as pb
 from magnetar.v1.archive_pb2 import ArchiveReport
 
@@ -113,8 +114,8 @@ class UndoCalls(AdminCalls):
     ) -> RestoredTopic:
         """Creates a topic with every message that `topic` held at a time or has received since.
 
-        The new topic has the subscriptions and the scheduled messages of that time, and keeps all messages until its
-        policy is changed. It appears when it is complete. If the call is interrupted, repeat it to continue. Under
+        The new topic has the subscriptions and the scheduled messages of that time, and each former setting that drops
+        none of its messages. It appears when it is complete. If the call is interrupted, repeat it to continue. Under
         its former name, it also has the offsets of Kafka groups and the sequences of named producers.
 
         The call waits while the disks are too full for the copy. `cancel_restore` ends it.
@@ -133,8 +134,8 @@ class UndoCalls(AdminCalls):
             only: Limits `subscription` to the shards, message ids or ranges that a seek or a skip covered, such as
                 `"7,8:20,9:5-12"`. A range includes its last offset.
             former_filter: Gives `subscription` its filter of that time, and copies only what later filters dropped.
-            last_positions: Also keeps the acknowledgements and cancellations between `at` and the deletion of the
-                topic or of `subscription`. Use it to undo a deletion, because `undo_time` is about a second early.
+            last_positions: Also keeps the acknowledgements and cancellations between `at` and the deletion or the seek.
+                Use it to undo either, because `undo_time` is about a second early.
             merge: Undoes a deletion although clients have created the topic again. The messages that it has received
                 since follow the restored ones, and are delivered again. Its clients wait until the copy is complete.
 
@@ -144,7 +145,7 @@ class UndoCalls(AdminCalls):
         Raises:
             TopicNotFound: No topic had this name at that time.
             SubscriptionNotFound: The topic did not have the subscription at that time.
-            AlreadyExists: A topic has the new name.
+            AlreadyExists: A topic has the new name, or an earlier restore has copied the subscription's lost messages.
             OperationRefused: The time is too long ago, data is lost, or the new name is in a replicated namespace.
         """
         _check_restore(at, subscription, only)
@@ -196,6 +197,23 @@ class UndoCalls(AdminCalls):
         """
         request = pb.CancelRestoreRequest(topic=full_topic(topic), dry_run=dry_run)
         await self._call("CancelRestore", request, pb.CancelRestoreResponse)
+
+    async def undoable(self, topic: str | None = None) -> list[UndoableChange]:
+        """Returns up to 1,000 deletions, seeks, skips and changes of filters that `restore` can undo, newest first.
+
+        Only topics for which the caller has the permission `view` or `admin` are included.
+
+        Args:
+            topic: The only topic to include. It may have been deleted.
+
+        Raises:
+            OperationRefused: The broker is too old.
+        """
+        request = pb.DescribeUndoRequest(topic=None if topic is None else full_topic(topic), changes=True)
+        found = await self._ask("DescribeUndo", request, pb.DescribeUndoResponse)
+        if not found.HasField("undoable"):
+            raise OperationRefused("the broker's version cannot list what can be undone: upgrade it first")
+        return [undoable_change(one) for one in found.undoable.changes]
 
     async def undo_time(self, topic: str | None = None) -> datetime | None:
         """Returns the time to pass to `restore` in order to undo the changes that follow this call.

@@ -186,6 +186,8 @@ class SubscriptionAdmin:
                 forwarded.shard_id = shard_id
                 moved = await self._owners.call(owner, "SeekSubscription", forwarded, pb.SeekSubscriptionResponse)
             response.MergeFrom(moved)
+        if not request.dry_run:
+            await self._topics.subscriptions.note_move(record, ",".join(map(str, wanted)), is_seek=True)
         return response
 
     async def _preview_seek(

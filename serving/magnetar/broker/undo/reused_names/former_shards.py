@@ -8,6 +8,7 @@ from magnetar.broker.undo.parts import UndoParts
 from magnetar.broker.undo.restore import Life, next_life
 from magnetar.broker.undo.schedules import by_creation
 from magnetar.broker.undo.survey import Survey
+from magnetar.broker.undo.undoable.changes import time_before
 from magnetar.catalog.errors import topic_being_merged
 from magnetar.catalog.shard_history import shard_ids
 from magnetar.ledger.transport.copy_rpc import CopyUnavailable
@@ -16,8 +17,6 @@ from magnetar.metadata.model.undo import Fate
 from magnetar.node.rpc import RpcError
 from magnetar.v1 import undo_pb2 as pb
 
-MARGIN_US = 1_000_000
-"""The time to restore lies this far before a change, because the clocks of brokers and bookies differ a little."""
 DELETED_MAX = 8
 
 
@@ -48,7 +47,7 @@ async def _deleted(parts: UndoParts, topic: str, shards: Set[int]) -> list[pb.De
         if life.end_us is None or life.end_us < from_us or await records.fate(life.record) is not Fate.UNDO:
             continue
         created = [one.created_us for one in await history.subscriptions(topic, life.end_us - 1)]
-        at_us = min(life.end_us - 1, max([life.end_us - MARGIN_US, life.at_us + 1, *created]))
+        at_us = time_before(life.end_us, [life.at_us + 1, *created])
         found.append(await _described(parts, await history.life(topic, at_us), at_us))
     return found
 

@@ -1,14 +1,11 @@
-"""The console in Chromium: what only a browser does. Skipped where there is none."""
+"""The layout of the pages, the keyboard, and the exchange with Kafka clients."""
 
 import asyncio
 import json
 import shlex
-import shutil
 import subprocess
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from itertools import count, product
-from typing import TYPE_CHECKING, Any
 
 import pytest
 from confluent_kafka import Consumer, Producer, TopicPartition
@@ -22,14 +19,9 @@ from magnetar.client.sync import connect
 from magnetar.console.server import ConsoleServer
 from magnetar.pipelines import Pipeline
 from magnetar.pipelines._runtime.runner import PipelineRun
+from testing.console_browser import PATIENCE_MS, column, wait_for_figure
 from testing.forked_server import ForkedServer
-from testing.forked_standalone import standalone_addresses
 
-if TYPE_CHECKING:
-    from playwright.sync_api import Browser, Page
-
-CHROMIUM = shutil.which("chromium") or ""
-PATIENCE_MS = 60_000
 TOPIC = "/topics/public/default/orders"
 BILLING = f"{TOPIC}/subscriptions/billing"
 PAGES = (
@@ -46,11 +38,10 @@ PAGES = (
     "/bookies/bookie0",
     "/brokers/broker0",
     "/groups",
+    "/undo",
     "/pipelines",
     "/pipelines/checks",
 )
-
-pytestmark = pytest.mark.skipif(not CHROMIUM, reason="Debian's chromium is not installed")
 
 
 async def reject_payments(address: str) -> None:
@@ -60,77 +51,30 @@ async def reject_payments(address: str) -> None:
         await PipelineRun(client, pipeline, wait=False).run()
 
 
-@pytest.fixture(scope="module")
-def addresses() -> Iterator[dict[str, str]]:
-    with standalone_addresses("--kafka-port", 0) as found:
-        address = found["server"]
-        with connect(address) as client:
-            client.admin.topics.create("orders", shards=4)
-            client.admin.subscriptions.create("orders", "billing", type="queue")
-            with client.producer("large") as producer:
-                producer.send_many([b"x" * 1000] * 20)
-            with client.producer("payments") as producer:
-                producer.send(b"{}")
-        with ThreadPoolExecutor() as thread:  # Playwright may already be running an event loop in this thread.
-            thread.submit(asyncio.run, reject_payments(address)).result()
-        yield found
-
-
-@pytest.fixture(scope="module")
-def server(addresses: dict[str, str]) -> str:
-    return addresses["server"]
-
-
-@pytest.fixture(scope="module")
-def console(server: str) -> Iterator[str]:
-    web = ConsoleServer(server, 0, response_s=30.0)
-    yield web.start()
-    web.stop()
-
-
-@pytest.fixture(scope="module")
-def chromium() -> Iterator[Browser]:
-    playwright: Any = pytest.importorskip("playwright.sync_api")
-    with playwright.sync_playwright() as started:
-        # Without a sandbox, which root cannot have: it opens only the pages of the console.
-        browser = started.chromium.launch(
-            executable_path=CHROMIUM, args=["--no-sandbox", "--disable-background-networking"]
-        )
-        yield browser
-        browser.close()
-
-
-@pytest.fixture
-def complaints() -> list[str]:
-    return []
-
-
-def open_page(chromium: Browser, complaints: list[str], **options: object) -> Page:
-    page = chromium.new_page(**options)
-    page.set_default_timeout(PATIENCE_MS)
-    page.on("console", lambda message: complaints.append(message.text))
-    page.on("pageerror", lambda error: complaints.append(str(error)))
-    return page
+@pytest.fixture(scope="module", autouse=True)
+def topics(server, client):
+    client.admin.topics.create("orders", shards=4)
+    client.admin.subscriptions.create("orders", "billing", type="queue")
+    with client.producer("large") as producer:
+        producer.send_many([b"x" * 1000] * 20)
+    with client.producer("payments") as producer:
+        producer.send(b"{}")
+    with ThreadPoolExecutor() as thread:  # Playwright may already be running an event loop in this thread.
+        thread.submit(asyncio.run, reject_payments(server)).result()
 
 
 @pytest.mark.parametrize(("scheme", "width"), [("light", 1280), ("dark", 390)])
-def test_pages_fit_the_screen_and_obey_their_content_policy(
-    console: str, chromium: Browser, complaints: list[str], scheme: str, width: int
-) -> None:
-    page = open_page(chromium, complaints, color_scheme=scheme, viewport={"width": width, "height": 800})
+def test_pages_fit_the_screen_and_obey_their_content_policy(console: str, page, scheme: str, width: int) -> None:
+    page.emulate_media(color_scheme=scheme)
+    page.set_viewport_size({"width": width, "height": 800})
     for path in PAGES:
         page.goto(console + path)
         assert page.evaluate("document.documentElement.scrollWidth") == width, path
         dark = page.evaluate("getComputedStyle(document.body).backgroundColor") == "rgb(16, 19, 23)"
         assert dark == (scheme == "dark")
-    page.close()
-    assert complaints == []
 
 
-def test_the_segment_map_leads_to_messages_whose_ids_stay_on_one_line(
-    console: str, chromium: Browser, complaints: list[str]
-) -> None:
-    page = open_page(chromium, complaints)
+def test_the_segment_map_leads_to_messages_whose_ids_stay_on_one_line(console: str, page) -> None:
     page.goto(f"{console}/topics/public/default/large")
     colours = {
         page.get_by_role("link", name=name).evaluate("a => getComputedStyle(a).color") for name in ("Delete", "Split")
@@ -140,25 +84,18 @@ def test_the_segment_map_leads_to_messages_whose_ids_stay_on_one_line(
     page.get_by_text("Segments, newest first").wait_for()
     page.get_by_role("link", name="Messages").click()
     assert page.locator("td[data-column=id] a").first.evaluate("a => a.getClientRects().length") == 1
-    page.close()
-    assert complaints == []
 
 
-def test_a_link_within_a_sentence_is_more_than_a_colour(console: str, chromium: Browser, complaints: list[str]) -> None:
-    page = open_page(chromium, complaints)
+def test_a_link_within_a_sentence_is_more_than_a_colour(console: str, page) -> None:
     page.goto(f"{console}/topics")
     page.evaluate(
         """document.body.insertAdjacentHTML("beforeend", "<ul class=remarks><li>A disk fills <a href=/>Look")"""
     )
     line = page.get_by_role("link", name="Look").evaluate("link => getComputedStyle(link).textDecorationLine")
-    page.close()
-    assert (line, complaints) == ("underline", [])
+    assert line == "underline"
 
 
-def test_a_page_follows_the_cluster_and_leaves_the_reader_alone(
-    server: str, console: str, chromium: Browser, complaints: list[str]
-) -> None:
-    page = open_page(chromium, complaints)
+def test_a_page_follows_the_cluster_and_leaves_the_reader_alone(server: str, console: str, page) -> None:
     page.goto(console + TOPIC)
     page.get_by_role("link", name="billing").focus()
     with connect(server) as client, client.producer("orders") as producer:
@@ -170,14 +107,9 @@ def test_a_page_follows_the_cluster_and_leaves_the_reader_alone(
     page.keyboard.press("Enter")
     page.get_by_text("No topic has orders/p in its name.").wait_for()
     assert page.locator("input[type=search]").input_value() == "orders/p"
-    page.close()
-    assert complaints == []
 
 
-def test_a_message_is_published_and_skipped_with_the_keyboard_alone(
-    console: str, chromium: Browser, complaints: list[str]
-) -> None:
-    page = open_page(chromium, complaints)
+def test_a_message_is_published_and_skipped_with_the_keyboard_alone(console: str, page) -> None:
     page.goto(console + TOPIC)
     page.get_by_role("link", name="Publish a test message").press("Enter")
     page.get_by_role("textbox", name="message", exact=True).press_sequentially("<b>hello</b>\n")
@@ -195,8 +127,6 @@ def test_a_message_is_published_and_skipped_with_the_keyboard_alone(
     page.keyboard.press("Enter")
     page.get_by_role("button", name="Skip 1 message", disabled=False).press("Enter")
     page.get_by_text("billing has skipped 1 message").wait_for()
-    page.close()
-    assert complaints == []
 
 
 def kafka_consumer(addresses: dict[str, str], group: str) -> Consumer:
@@ -213,7 +143,7 @@ def run_shown_command(server: str, words: str) -> str:
 
 
 def test_the_offsets_of_a_kafka_consumer_are_reset_once_it_has_stopped(
-    addresses: dict[str, str], console: str, chromium: Browser, complaints: list[str]
+    addresses: dict[str, str], console: str, page
 ) -> None:
     patience_s, noon_ms = PATIENCE_MS / 1000, 1_767_268_800_000  # 2026-01-01 12:00 UTC
     with connect(addresses["server"]) as client:
@@ -242,7 +172,7 @@ def test_the_offsets_of_a_kafka_consumer_are_reset_once_it_has_stopped(
         with page.expect_navigation():
             page.get_by_role("button", name="Preview").click()
 
-    page, apply = open_page(chromium, complaints), {"role": "button", "name": "Reset offsets"}
+    apply = {"role": "button", "name": "Reset offsets"}
     preview("earliest")
     page.get_by_text("it has 1 member: stop its consumers first").wait_for()
     assert page.get_by_role(**apply).count() == 0
@@ -271,12 +201,11 @@ def test_the_offsets_of_a_kafka_consumer_are_reset_once_it_has_stopped(
     observer.subscribe(["clicks"])
     resumed = sorted((one.partition(), one.offset()) for one in observer.consume(7, patience_s))
     observer.close()
-    page.close()
-    assert (resumed, complaints) == ([(0, 5), (0, 6), (0, 7), (0, 8), (0, 9), (1, 8), (1, 9)], [])
+    assert resumed == [(0, 5), (0, 6), (0, 7), (0, 8), (0, 9), (1, 8), (1, 9)]
 
 
 def test_messages_with_headers_and_a_schema_are_exchanged_with_kafka_clients(
-    addresses: dict[str, str], console: str, chromium: Browser, complaints: list[str]
+    addresses: dict[str, str], console: str, page
 ) -> None:
     patience_s, path = PATIENCE_MS / 1000, f"{console}/topics/public/default/invoices"
     registry = SchemaRegistryClient({"url": addresses["http"]})
@@ -289,7 +218,6 @@ def test_messages_with_headers_and_a_schema_are_exchanged_with_kafka_clients(
         producer.produce("invoices", serialize({"n": number}, context), f"{kind} {number}", headers={"type": kind})
     assert producer.flush(patience_s) == 0
 
-    page = open_page(chromium, complaints)
     page.goto(f"{path}/change/publish")
     page.get_by_role("textbox", name="key").fill("typed")
     page.get_by_role("combobox", name="schema").select_option("the topic's schema")
@@ -317,12 +245,10 @@ def test_messages_with_headers_and_a_schema_are_exchanged_with_kafka_clients(
     with page.expect_navigation():
         page.keyboard.press("Enter")
     assert page.locator("td[data-column=key]").all_inner_texts() == ["typed", "typed", "not paid 1"]
-    page.close()
-    assert complaints == []
 
 
 def test_the_topics_of_an_incident_stay_expanded_when_the_page_changes(
-    server: str, chromium: Browser, complaints: list[str], monkeypatch: pytest.MonkeyPatch
+    server: str, page, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     checks = count()
 
@@ -332,7 +258,7 @@ def test_the_topics_of_an_incident_stay_expanded_when_the_page_changes(
 
     monkeypatch.setattr(type(connect_async(server).admin.cluster), "health", health)
     monkeypatch.setattr("magnetar.console.routes.live.HEALTH_S", 0.0)
-    web, page = ConsoleServer(server, 0, response_s=30.0), open_page(chromium, complaints)
+    web = ConsoleServer(server, 0, response_s=30.0)
     try:
         page.goto(web.start())
         page.get_by_text("Affected topics").click()
@@ -340,6 +266,33 @@ def test_the_topics_of_an_incident_stay_expanded_when_the_page_changes(
         assert page.get_by_role("link", name="a/b/c").is_visible()
         assert page.evaluate("document.activeElement.tagName") == "SUMMARY"
     finally:
-        page.close()
+        page.goto("about:blank")
         web.stop()
-    assert complaints == []
+
+
+def test_the_backlog_of_a_kafka_group_includes_the_partitions_without_an_offset(addresses, client, page):
+    client.admin.topics.create("visits", partitions=2)
+    producer = Producer({"bootstrap.servers": addresses["kafka"]})
+    for number in range(92):
+        producer.produce("visits", b"x", partition=int(number >= 61))
+    assert producer.flush(PATIENCE_MS / 1000) == 0
+    consumer = kafka_consumer(addresses, "counter")
+    consumer.commit(offsets=[TopicPartition("visits", 0, 40)], asynchronous=False)
+    consumer.close()
+    page.goto("/topics/public/default/visits/subscriptions/counter")
+    wait_for_figure(page, "messages in backlog", "52")
+    assert column(page, "lag") == ["21", "31"]
+
+
+def test_an_unknown_address_has_the_navigation(page):
+    page.expected_complaints.append("404")
+    for path in ("/nowhere", f"{TOPIC}/change/nothing"):
+        assert page.goto(path).status == 404
+        assert page.get_by_role("heading").inner_text() == "Page not found"
+        assert page.get_by_role("link", name="Storage").is_visible()
+
+
+def test_the_library_is_served_with_its_licence(page):
+    page.goto("/topics")
+    script = page.locator("script[src*=idiomorph]").get_attribute("src")
+    assert "Permission to use" in page.request.get(script.rpartition("/")[0] + "/LICENSE").text()

@@ -1,0 +1,1 @@
+"""Lists the changes that can be undone. Start with `changes.py`."""
