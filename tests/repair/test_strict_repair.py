@@ -95,5 +95,6 @@ def test_a_plan_neither_exceeds_the_limit_nor_uses_a_bookie_without_a_rack() -> 
     snapshot = LedgerSnapshot(1, {name: BookieRegistration(name, "", name[0].strip("-")) for name in names}, {}, [], {})
     record = strict(5, "a1 a2 b1 b2")
     assert objection(snapshot, record, "a1", "a3") == ""
-    assert "strict placement" in objection(snapshot, record, "b1", "a3")
+    assert "fewer racks" in objection(snapshot, record, "b1", "a3")
+    assert "strict placement" in objection(replace(snapshot, draining={"b1"}), record, "b1", "a3")
     assert "strict placement" in objection(snapshot, record, "b1", "-1")
