@@ -86,9 +86,12 @@ class Broker:
 class Log:
     """Keeps `depth` batches waiting or in flight. With a pause, it is quiet."""
 
-    def __init__(self, broker, names, size, *, spares=0, depth=1, pause_s=0.0):
+    def __init__(self, broker, names, size, *, spares=0, depth=1, pause_s=0.0, required=""):
         self.broker, self.names, self.size, self.pause_s = broker, names, size, pause_s
-        self.flow, self.needed = Flow(broker.lanes.lane(names, spares), self._pump), len(names) - spares
+        self.flow, self.needed = (
+            Flow(broker.lanes.lane(names, spares, frozenset(required)), self._pump),
+            len(names) - spares,
+        )
         self.queue, self.in_flight, self.waits = deque(), 0, []
         for _ in range(depth):
             self._offer()
@@ -165,6 +168,16 @@ def test_a_lane_waits_for_a_slower_replica_unless_it_is_much_slower(third_speed,
     world.run(40)
     assert (bookies["c"].longest_s < TIMEOUT_S) == is_awaited
     assert stored_bytes(flood) > 0.9 * 40 * (third_speed if is_awaited else 2 * MB)
+
+
+def test_a_flood_never_makes_the_only_bookie_of_the_second_host_time_out():
+    world = World()
+    bookies = {"a": Bookie(world, 2 * MB), "b": Bookie(world, 2 * MB), "c": Bookie(world, 0.4 * MB)}
+    broker = Broker(world, bookies)
+    flood = [Log(broker, "abc", 200_000, spares=1, required="c") for _ in range(30)]
+    world.run(40)
+    assert bookies["c"].longest_s < TIMEOUT_S / 2
+    assert stored_bytes(flood) > 0.9 * 40 * 0.4 * MB
 
 
 def test_a_hanging_bookie_holds_up_only_the_logs_that_need_it_and_each_of_them_tries_it():

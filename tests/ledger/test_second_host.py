@@ -5,7 +5,7 @@ import random
 import pytest
 from ledger.test_writer_core import Writer
 
-from magnetar.ledger.effects import Commit, Report, ReportKind
+from magnetar.ledger.effects import Awaits, Commit, Report, ReportKind
 from magnetar.ledger.transport.bookie_rpc import AddStatus
 from magnetar.ledger.writer import WriterCore, WriterLimits
 from magnetar.metadata.model.records import BookieState
@@ -24,12 +24,13 @@ class HostWriter(Writer):
         super().__init__(self.record, "", WriterLimits())
         self.registered = {name: on_host(name) for name in f"{members} {spares}".split()}
         self.core = WriterCore(self.record, list(self.registered.values()), random.Random(1), failed=failed)
-        self.reports, self.changes = [], []
+        self.reports, self.changes, self.awaited = [], [], []
         self.start()
 
     def event(self, effects):
         self.reports += [one.kind for one in effects if isinstance(one, Report)]
         self.changes += [" ".join(one.new.fragments[-1].bookies) for one in effects if isinstance(one, Commit)]
+        self.awaited += [one.bookies for one in effects if isinstance(one, Awaits)]
         return super().event(effects)
 
     def is_confirmed_by(self, names):
@@ -72,7 +73,7 @@ def test_a_failed_host_is_reported_and_keeps_its_slot_and_is_awaited_again_once_
     assert writer.is_confirmed_by("a1 a2")
     writer.stores("b1")
     assert not writer.is_confirmed_by("a1 a2")
-    assert writer.changes == []
+    assert (writer.changes, writer.awaited) == ([], [{"b1"}, set(), {"b1"}])
 
 
 def test_a_busy_host_is_awaited_and_named_as_the_reason():

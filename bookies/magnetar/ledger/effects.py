@@ -92,6 +92,13 @@ class RollNeeded:
 
 
 @dataclass(frozen=True, slots=True)
+class Awaits:
+    """Reports for which bookies entries now wait although the others could form an ack quorum."""
+
+    bookies: frozenset[str]
+
+
+@dataclass(frozen=True, slots=True)
 class Recovered:
     """Reports a successful recovery. This is the final effect.
 
@@ -154,6 +161,6 @@ class Report:
     detail: str
 
 
-WriterEffect = Send | Broadcast | Confirmed | Commit | Lost | RollNeeded | Wake | Report
+WriterEffect = Send | Broadcast | Confirmed | Commit | Lost | RollNeeded | Awaits | Wake | Report
 RecoveryEffect = AskLac | AskEntries | Send | Recovered | Undecided | Wake | Report
 ReadEffect = AskEntries | Found | NotFound | Wake

@@ -35,6 +35,7 @@ from itertools import pairwise
 from math import inf
 
 from magnetar.ledger.effects import (
+    Awaits,
     Broadcast,
     Commit,
     Confirmed,
@@ -833,6 +834,9 @@ class WriterCore:
             self._wake(until)
         if hosts.is_alone and not was_alone:
             self._out.append(Report(ReportKind.ONE_HOST, "", f"ledger=`{self.ledger_id}`"))
+        if hosts.crowded != had_to_wait and not self._recovery:
+            awaited = (one.bookie for one in self._members if any(one.bit & host.awaited for host in hosts.crowded))
+            self._out.append(Awaits(frozenset(awaited) - {VACANT}))
         if had_to_wait and self._advance():
             self._check_lag(now)
 

@@ -6,7 +6,18 @@ from enum import Enum
 
 from magnetar.ledger.add_queue import AddQueue, Listener
 from magnetar.ledger.driver import NO_LAC_RESPONSE, Alarm, do_nothing, log, log_report, response_of
-from magnetar.ledger.effects import Broadcast, Commit, Confirmed, Lost, Report, RollNeeded, Send, Wake, WriterEffect
+from magnetar.ledger.effects import (
+    Awaits,
+    Broadcast,
+    Commit,
+    Confirmed,
+    Lost,
+    Report,
+    RollNeeded,
+    Send,
+    Wake,
+    WriterEffect,
+)
 from magnetar.ledger.ensembles.current_task import CurrentEnsemblesTask, key_of
 from magnetar.ledger.errors import LedgerLost, LostReason, WriterClosed
 from magnetar.ledger.fragments import Unreplicated
@@ -78,6 +89,7 @@ class WriterTask:
         self._flow: Flow | None = None
         self._change: asyncio.Task[None] | None = None
         self._lost: LedgerLost | None = None
+        self._awaited: frozenset[str] = frozenset()
         self._waiters: list[tuple[Callable[[], bool], asyncio.Future[None]]] = []
         self._alarm = Alarm(self._loop, self._tick)
         self._listener: Listener = self._on_response
@@ -167,7 +179,7 @@ class WriterTask:
         quorum, slots = self._core.quorum, self.record.fragments[-1].bookies
         bookies = [bookie for bookie in slots if bookie != VACANT]
         spares = max(0, quorum.write_quorum - quorum.ack_quorum - (len(slots) - len(bookies)))
-        self._flow = Flow(self._queue.lanes.lane(bookies, spares), do_nothing)
+        self._flow = Flow(self._queue.lanes.lane(bookies, spares, self._awaited.intersection(bookies)), do_nothing)
         return self._flow
 
     def _leave_lane(self) -> None:
@@ -360,6 +372,9 @@ class WriterTask:
                 self._alarm.set(at)
             case Commit():
                 self._change = self._loop.create_task(self._commit(effect), name=f"ensemble of ledger {self.ledger_id}")
+            case Awaits(bookies):
+                self._awaited = bookies
+                self._leave_lane()
             case RollNeeded(reason):
                 log.info("ledger is full: rolling over to a new ledger", ledger=self.ledger_id, reason=reason)
                 if self._on_wants_roll is not None:

@@ -4,7 +4,8 @@ A bookie stores adds in their order of arrival, and an add's timeout runs while 
 (`backlog.py`) is therefore allowed at a bookie. The logs that write to the same bookies form a *lane*, in which they
 wait for room and take turns (`fair_queue.py`).
 
-1. An entry may go while enough of its bookies have room to confirm it. Any room is enough for one entry.
+1. An entry may go while enough of its bookies have room to confirm it, including those that it needs for a second
+   host. Any room is enough for one entry.
 2. A bookie that the ack quorum does not need may fall behind by LAG_FACTOR times its bound. Then the lane waits for it,
    unless it is silent or less than half as fast as the others. Such a bookie fails, and its writers replace it.
 3. If the ack quorum needs a silent bookie, entries go one at a time regardless. Each writer must send something to
@@ -43,9 +44,15 @@ class Flow:
 
 
 class Lane:
-    """The logs that write to the same bookies, of which `spares` are not needed to confirm an entry."""
+    """The logs that write to the same bookies, of which `spares` are not needed to confirm an entry.
 
-    def __init__(self, backlogs: Sequence[Backlog], spares: int, timeout_s: float) -> None:
+    The bookies of `required` are never among those spares.
+    """
+
+    def __init__(
+        self, backlogs: Sequence[Backlog], spares: int, timeout_s: float, required: Sequence[Backlog] = ()
+    ) -> None:
+        self._required = required
         self.backlogs = backlogs
         self.spares = spares
         self.waiting: FairQueue[Flow] = FairQueue()
@@ -55,7 +62,10 @@ class Lane:
     @property
     def bound_bytes(self) -> int:
         """What an ack quorum of the bookies may have in flight."""
-        return sorted([one.bound_bytes for one in self.backlogs])[self.spares] if self.backlogs else FLOOR_BYTES
+        if not self.backlogs:
+            return FLOOR_BYTES
+        bound_bytes = sorted([one.bound_bytes for one in self.backlogs])[self.spares]
+        return min(bound_bytes, *(one.bound_bytes for one in self._required)) if self._required else bound_bytes
 
     def room_bytes(self, now: float) -> int:
         """Follows rules 1 to 3. There is no room if the result is not positive."""
@@ -69,7 +79,7 @@ class Lane:
             is_behind = one.sent_bytes > LAG_FACTOR * one.bound_bytes
             if is_behind and one.silence_s(now) < STALLED_S and 2 * one.bytes_per_s >= needed.bytes_per_s:
                 return 0
-        return needed.room_bytes
+        return min([needed.room_bytes, *(one.room_bytes for one in self._required if one in working)])
 
 
 class Lanes:
@@ -83,15 +93,17 @@ class Lanes:
         self.backlogs: defaultdict[str, Backlog] = defaultdict(Backlog)
         self.crowded: dict[Lane, None] = {}
         self._timeout_s = timeout_s
-        self._lanes: WeakValueDictionary[tuple[int, tuple[str, ...]], Lane] = WeakValueDictionary()
+        self._lanes: WeakValueDictionary[tuple[int, tuple[str, ...], frozenset[str]], Lane] = WeakValueDictionary()
         self._unsent: dict[Lane, None] = {}
         self._serving: Flow | None = None
 
-    def lane(self, bookies: Sequence[str], spares: int) -> Lane:
-        key = spares, tuple(sorted(bookies))
+    def lane(self, bookies: Sequence[str], spares: int, required: frozenset[str] = frozenset()) -> Lane:
+        key = spares, tuple(sorted(bookies)), required
         if (lane := self._lanes.get(key)) is None:
             backlogs = [self.backlogs[name] for name in sorted(bookies)]
-            lane = self._lanes[key] = Lane(backlogs, spares, self._timeout_s)
+            lane = self._lanes[key] = Lane(
+                backlogs, spares, self._timeout_s, [self.backlogs[name] for name in sorted(required)]
+            )
         return lane
 
     def prompt_room(self, flow: Flow) -> int:
