@@ -162,8 +162,11 @@ class Admission:
         return permit if permit.is_granted else None
 
     def check_memory(self, shard: ServedShard, size_bytes: int) -> Permit | None:
-        """Like `check` with rule 1 alone, for the batches that a client sent before it was told to ask first."""
-        if shard.pending.exhausted or self._budget.exhausted:
+        """Like `check` with rule 1 alone, for the batches that a client sent before it was told to ask first.
+
+        Such batches leave a quarter of the broker's limit to other lanes.
+        """
+        if shard.pending.exhausted or 4 * self._budget.used_bytes >= 3 * self._budget.limit_bytes:
             return None
         permit = _CountedPermit(self, shard, size_bytes, self._queue_of(shard.log.lane))
         permit.is_granted = True

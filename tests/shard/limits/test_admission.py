@@ -75,6 +75,12 @@ async def test_bookies_that_store_nothing_leave_the_memory_to_others(broker):
     assert not fast.offer(MIB)
 
 
+async def test_batches_that_were_sent_without_asking_leave_memory_to_others(broker):
+    while permit := broker.admission.check_memory(shard := Shard(broker, "hanging"), MIB):
+        shard.append(permit, MIB)
+    assert broker.budget.used_bytes == 18 * MIB
+
+
 async def test_a_quiet_shard_goes_first_but_such_batches_have_a_limit(broker):
     flood(broker, "a")
     before = broker.budget.used_bytes
