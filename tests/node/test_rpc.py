@@ -116,7 +116,7 @@ async def test_a_long_refusal_is_shortened_rather_than_lost(channel: grpc.aio.Ch
 
 
 async def test_a_method_without_a_handler_is_refused_as_unimplemented(channel: grpc.aio.Channel) -> None:
-    code, _, _ = await refusal(channel.unary_unary("/magnetar.v1.BrokerService/WatchTopics")(b""))
+    code, _, _ = await refusal(channel.unary_unary("/magnetar.v1.BrokerService/FollowLayouts")(b""))
     assert code is grpc.StatusCode.UNIMPLEMENTED
 
 

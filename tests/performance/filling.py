@@ -181,6 +181,6 @@ if __name__ == "__main__":
     parser.add_argument("--entry-bytes", type=int, default=1000)
     parser.add_argument("--megabytes", type=int, default=3000)
     parser.add_argument("--ledgers", type=int, default=100)
-    parser.add_argument("--former-layout", action="store_true", help="store the entries as below feature level 10")
+    parser.add_argument("--former-layout", action="store_true", help="store the entries as versions before 0.4.0")
     with tempfile.TemporaryDirectory() as temporary:
         sys.exit(asyncio.run(main(Path(temporary), parser.parse_args())))

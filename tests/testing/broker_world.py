@@ -14,8 +14,8 @@ import pytest
 from google.protobuf.message import Message
 from prometheus_client import CollectorRegistry
 
-from magnetar.client._transport.connection import FEATURES
 from magnetar.ledger.transport.bookie_directory import BookieDirectory
+from magnetar.native.handshake import CLIENT_FEATURE
 from magnetar.node.authorization import Authorizer
 from magnetar.node.settings import BrokerSettings
 from magnetar.rpc.channel import error_of
@@ -176,7 +176,7 @@ class Calls:
 
 
 class Stream:
-    """A Produce or Consume stream, greeted when entered."""
+    """A Produce or Consume stream, greeted when entered. It receives whole batches, not parts."""
 
     def __init__(self, calls: Calls, method: str, request: type[Message], response: type[Any]) -> None:
         self._call = calls.channel.stream_stream(f"/magnetar.v1.BrokerService/{method}")()
@@ -184,7 +184,7 @@ class Stream:
         self._response = response
 
     async def __aenter__(self) -> Self:
-        await self.send(hello=common_pb2.Hello(protocol_min=2, protocol_max=2, name="test", features=FEATURES))
+        await self.send(hello=common_pb2.Hello(protocol_min=2, protocol_max=2, name="test", features=[CLIENT_FEATURE]))
         self.hello: common_pb2.HelloReply = (await self.receive()).hello
         assert self.hello.protocol == 2
         return self

@@ -614,7 +614,7 @@ class Broker:
             sizes=self.sizes,
             idempotency=keys,
         )
-        limits, geo = LimitAdmin(self.topics.limits, store, keyspace), self.geo
+        limits, geo = LimitAdmin(self.topics.limits), self.geo
         self._local_calls = LocalCalls()
         return BrokerApi(
             lookup=lookup,

@@ -50,10 +50,10 @@ class PartitionRecords:
             await self._topics.create(topic, first, replace(partitions, count=count), caller=caller)
         )
 
-    async def check_creatable(self, topic: str, count: int, partitions: Partitions, caller: Caller) -> None:
+    async def check_creatable(self, topic: str, count: int, caller: Caller) -> None:
         """Raises the errors that `create` would raise, without creating the topic."""
         _check_count(count)
-        await self._topics.check_creatable(topic, min(count, SHARDS_MAX), partitions, caller=caller)
+        await self._topics.check_creatable(topic, min(count, SHARDS_MAX), caller=caller)
 
     async def complete(self, record: TopicRecord) -> TopicRecord:
         """Adds the shards that a new topic still lacks, and returns the topic's record."""

@@ -351,15 +351,13 @@ class TopicCatalog:
 
         Raises RpcError with ALREADY_EXISTS, INVALID_ARGUMENT or REFUSED. Topic limits apply if `caller` is given.
         """
-        await self.check_creatable(topic, shards, partitions)
+        await self.check_creatable(topic, shards)
         created = await self._try_create(topic, shards, partitions=partitions, caller=caller)
         if created is None:
             raise already_exists("topic", topic)
         return created.record
 
-    async def check_creatable(
-        self, topic: str, shards: int, partitions: Partitions | None = None, *, caller: Caller | None = None
-    ) -> None:
+    async def check_creatable(self, topic: str, shards: int, *, caller: Caller | None = None) -> None:
         """Raises the errors that `create` would raise, without creating the topic."""
         if not 1 <= shards <= SHARDS_MAX:
             raise invalid_argument(f"a new topic must have 1 to {SHARDS_MAX} shards (shards=`{shards}`)")

@@ -25,6 +25,9 @@ from magnetar.wire.kafka_compression import decompress_records
 from magnetar.wire.kafka_messages import unsigned_varint
 from magnetar.wire.kafka_records import APPEND_TIME, RECORDS_HEADER_SIZE, parse_records_header, seal_records
 
+PARTS = "parts"
+"""The feature that a client names in its handshake if it accepts parts."""
+
 CACHE_BYTES_MAX = 32 << 20
 """How much memory a broker uses for the unpacked batches from which it has sliced parts recently."""
 

@@ -30,7 +30,7 @@ CROWDED_IDLE_US = 24 * 3_600 * 1_000_000
 TIMEOUT = "timeout"
 OPERATOR = "operator"
 RESTORE = "restore"
-"""The causes for which a broker aborts a transaction. """
+"""The causes for which a broker aborts a transaction."""
 
 
 class State(Enum):

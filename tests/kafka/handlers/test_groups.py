@@ -3,9 +3,8 @@
 import asyncio
 
 import pytest
-from structlog.testing import capture_logs
 
-from magnetar.catalog.errors import not_owner, operation_refused
+from magnetar.catalog.errors import not_owner
 from magnetar.catalog.internal_topics import KAFKA_GROUPS
 from magnetar.kafka.groups import coordinator, group, group_shard
 from magnetar.kafka.groups.codec import encode_offset, offset_key
@@ -373,20 +372,6 @@ async def test_requests_that_cannot_be_answered_say_why(client):
     assert await client.commit(1, "no such topic") == ErrorCode.INVALID_TOPIC_EXCEPTION
     assert await client.commit(1, "missing") == ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
     assert await client.commit(1, partition=9) == ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
-
-
-async def test_the_log_says_why_no_group_has_a_coordinator(client, broker, monkeypatch):
-    """After an upgrade the level may still be that of the older version. Consumers only wait."""
-
-    async def refused(_topic, _shards):
-        raise operation_refused("raise the level")
-
-    monkeypatch.setattr(broker.topics, "get_or_create_internal", refused)
-    with capture_logs() as logs:
-        for _ in range(2):
-            found = await client.ask(ApiKey.FIND_COORDINATOR, key=GROUP)
-            assert found["error_code"] == ErrorCode.COORDINATOR_NOT_AVAILABLE
-    assert [entry["reason"] for entry in logs if entry["log_level"] == "warning"] == ["raise the level"]
 
 
 async def test_a_member_goes_to_the_new_coordinator_if_the_old_one_has_not_read_its_group_yet(client, monkeypatch):

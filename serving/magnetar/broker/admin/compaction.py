@@ -9,9 +9,7 @@ from magnetar.catalog.layout import shard_of
 from magnetar.catalog.policy import InvalidPolicy, needs_active_segment
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.managed_log.errors import OffsetTrimmed, ReadFailed
-from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.records import TopicRecord
-from magnetar.metadata.store import MetadataStore
 from magnetar.node.authorization import Rule
 from magnetar.node.declarations import Changes, rpc
 from magnetar.node.rpc import Context, RpcError, invalid_argument
@@ -27,11 +25,9 @@ ACTIVE_SEGMENT_KEPT = (
 
 
 class CompactionAdmin:
-    def __init__(self, topics: TopicCatalog, owners: ShardOwners, store: MetadataStore, keyspace: Keyspace) -> None:
+    def __init__(self, topics: TopicCatalog, owners: ShardOwners) -> None:
         self._topics = topics
         self._owners = owners
-        self._store = store
-        self._keyspace = keyspace
 
     @rpc("CompactTopic", needs=Rule.ADMIN, changes=lambda request: request.requested or not request.end_offsets)
     async def compact_topic(self, request: pb.CompactTopicRequest, _context: Context) -> pb.CompactTopicResponse:

@@ -6,7 +6,6 @@ from collections.abc import Mapping
 from magnetar.auth.grants import checked_principal
 from magnetar.catalog.errors import namespace_name
 from magnetar.catalog.limit_records import LimitRecords, effective_limits
-from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.limits import (
     EACH,
     LIMIT_NAMES,
@@ -16,7 +15,6 @@ from magnetar.metadata.model.limits import (
     Scope,
     limits_from_message,
 )
-from magnetar.metadata.store import MetadataStore
 from magnetar.node.authorization import GROUP_PREFIX, Rule
 from magnetar.node.declarations import Changes, rpc
 from magnetar.node.rpc import Context, invalid_argument
@@ -30,10 +28,8 @@ APPLIED_CHECK_S = 0.01
 
 
 class LimitAdmin:
-    def __init__(self, records: LimitRecords, store: MetadataStore, keyspace: Keyspace) -> None:
+    def __init__(self, records: LimitRecords) -> None:
         self._records = records
-        self._store = store
-        self._keyspace = keyspace
 
     @rpc(
         "ConfigureLimits",

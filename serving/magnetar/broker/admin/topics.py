@@ -84,7 +84,7 @@ class TopicAdmin:
         if request.shards:
             raise invalid_argument("a topic has one shard per partition: set either shards or partitions")
         if request.dry_run:
-            await self._partitions.check_creatable(topic, request.partitions, Partitions(), caller)
+            await self._partitions.check_creatable(topic, request.partitions, caller)
             planned = _planned(topic, request.partitions)
             planned.partitions.extend([0] * request.partitions)
             return pb.CreateTopicResponse(topic=planned)

@@ -122,7 +122,7 @@ class TopicRequests:
         if not request.body["validate_only"] and await self._has_store(settings, settings):
             partitions = replace(partitions, tiering=tiering_after(TieringPolicy(), settings, settings))
         if request.body["validate_only"]:
-            await self._broker.admin.partitions.check_creatable(topic, count, partitions, request.connection.caller)
+            await self._broker.admin.partitions.check_creatable(topic, count, request.connection.caller)
             record, topic_id = with_partitions(TopicRecord(topic, 0, ()), partitions), NO_ID
         else:
             record = await self._broker.admin.partitions.create(topic, count, partitions, request.connection.caller)
