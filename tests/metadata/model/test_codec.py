@@ -244,6 +244,7 @@ CODECS: dict[str, st.SearchStrategy[Any]] = {
         is_local=st.booleans(),
         exchange=st.builds(records.Exchange, U64, I64),
         controls=st.just(NO_CONTROLS) | st.builds(DeliveryControls, ID, I64, I64, TEXT, st.floats(0, 1e9), U32),
+        last_move=st.none() | st.builds(records.CursorMove, I64, NAME, st.booleans()),
     ),
     "drained": st.builds(Drained, U64, st.binary(max_size=9)),
     "producer": st.builds(ProducerRecord, st.binary(min_size=16, max_size=16), U64),
@@ -287,7 +288,7 @@ def test_every_codec_is_in_this_test() -> None:
     parts |= {"Reshard", "ReshardedShard", "Scaling", "ScalingPolicy", "RetentionPolicy", "PlacementPolicy", "Replicas"}
     parts |= {"CopyOperation", "ShardOperation"}  # of which each Operation is one
     parts |= {"Exclusivity", "GeoPolicy", "TopicLink", "GeoSubscription", "Exchange", "RestoredEnd", "LostTail"}
-    parts |= {"FormerShard", "DeliveryControls"}
+    parts |= {"FormerShard", "DeliveryControls", "CursorMove"}
     kinds = {name for name, value in vars(records).items() if isinstance(value, type) and is_dataclass(value)} - parts
     assert len(kinds) == len(set(CODECS) - {"page", "moves", "counter", "text"})
 
