@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import re
 import socket
 import ssl
 import subprocess
@@ -222,6 +223,23 @@ def test_a_standalone_server_is_open_only_on_request_and_otherwise_secured(host,
     assert server.terminate() == 0
     host.serve(*options, "--secure")
     check_secured(host, tmp_path / "data/security/ca.crt", {7650, 7651, 9092, 6650, 7630, 7631}, ["data"])
+
+
+def test_the_commands_of_a_refusal_secure_a_broker_and_its_store(host, tmp_path):
+    at, member = host.address, {"id": "b", "cluster": "shop", "metadata": f"etcd://{host.address}:2379"}
+    store = host.serve("metadata", "--insecure", data_dir="metadata", listen=f"{at}:2379")
+    printed = host.refusal("broker", **member, listen=f"{at}:7650").replace("HOST", at).replace("PORT", "2381")
+    init, issue, broker, _ = (one.removesuffix("...").split() for one in re.findall("`magnetar (.*?)`", printed))
+    for arguments in (init, issue, [word.replace("broker", "metadata") for word in issue]):
+        subprocess.run([MAGNETAR, *arguments], cwd=tmp_path, check=True, capture_output=True)
+    refusal = host.refusal(*broker, **member)
+    assert "--set metadata=etcds://" in refusal
+    assert f"ports=`{at}:2379`" in refusal
+    assert store.terminate() == 0
+    host.serve("metadata", data_dir="metadata", tls_dir="pki/metadata", internal_listen=f"{at}:2381")
+    host.serve(*broker, id="b", cluster="shop")
+    with connect(f"{at}:7750", ca=tmp_path / "pki/ca.crt") as client:
+        assert client.admin.access.whoami().mode == "enforce"
 
 
 async def create_at_level_12(folder, cluster):

@@ -37,6 +37,18 @@ def test_each_port_beyond_loopback_needs_tls_and_logins_or_the_setting(role, key
         assert risk_of(role, key, "host1") is PortRisk.OPEN
 
 
+@pytest.mark.parametrize("role", ["bookie", "broker"])
+def test_a_server_with_tls_is_open_through_a_plaintext_store_on_another_host(role):
+    def risk(metadata, **settings):
+        return risk_of(role, "internal_listen", "host1", tls_dir="tls", metadata=metadata, **settings)
+
+    assert risk("etcd://127.0.0.1:2379,host2:2379") is PortRisk.OPEN
+    assert risk("etcd://host2:2379", insecure=True) is PortRisk.NONE
+    assert risk("etcds://host2:2379") is PortRisk.NONE
+    assert risk("etcd://127.0.0.1:2379") is PortRisk.NONE
+    assert risk_of(role, "listen", "127.0.0.1", metadata="etcd://host2:2379") is PortRisk.NONE
+
+
 def test_a_registration_keeps_the_risk():
     for risk in PortRisk:
         assert decode_broker(encode_broker(BrokerRegistration("b", "b:1", port_risk=risk))).port_risk is risk

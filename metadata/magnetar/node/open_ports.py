@@ -8,11 +8,14 @@
 `internal_listen` and `certificate_listen` always demand a certificate. The HTTP port of a bookie or a metadata server
 has only the probes and metrics without names. A broker's also has the schema registry and Pulsar's admin API.
 
+The metadata store holds every permission. If a server with TLS reaches it in plaintext beyond loopback, the store's
+port therefore counts as an open port of that server.
+
 Pure: this module does no I/O.
 """
 
 from magnetar.metadata.model.access_records import PortRisk
-from magnetar.node.settings import BrokerSettings, Listening, is_beyond_loopback
+from magnetar.node.settings import BrokerSettings, Joining, Listening, is_beyond_loopback
 
 
 def open_ports(settings: Listening, *, is_enforced: bool) -> list[str]:
@@ -20,7 +23,15 @@ def open_ports(settings: Listening, *, is_enforced: bool) -> list[str]:
     if settings.insecure:
         return []
     ports = [(settings.listen, False), *(_client_ports(settings) if isinstance(settings, BrokerSettings) else ())]
-    return [listen for listen, is_guarded in ports if is_beyond_loopback(listen) and not (is_guarded and is_enforced)]
+    own = [listen for listen, is_guarded in ports if is_beyond_loopback(listen) and not (is_guarded and is_enforced)]
+    return [*own, *open_store_ports(settings)]
+
+
+def open_store_ports(settings: Listening) -> list[str]:
+    """Returns the plaintext ports of the metadata store through which other hosts could bypass this server's logins."""
+    if not (isinstance(settings, Joining) and settings.internal_listen and settings.plain_metadata):
+        return []
+    return list(filter(is_beyond_loopback, settings.metadata.removeprefix("etcd://").split(",")))
 
 
 def port_risk(settings: Listening) -> PortRisk:

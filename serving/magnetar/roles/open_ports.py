@@ -10,10 +10,11 @@ from magnetar.metadata.model.access_records import AccessMode
 from magnetar.metadata.model.keyspace import CLUSTERS_PREFIX, Keyspace, cluster_of
 from magnetar.metadata.model.levels import FEATURE_LEVELS, SAFE_DEFAULTS
 from magnetar.metadata.store import MetadataStore
-from magnetar.node.open_ports import open_ports
+from magnetar.node.open_ports import open_ports, open_store_ports
 from magnetar.node.settings import BrokerSettings, Joining, Listening, MetadataSettings
 
 INTERNAL_PORTS = {"metadata": 2381, "bookie": 7960, "broker": 7850}
+TLS_TO_STORE = "--set metadata=etcds://HOST:PORT"
 
 
 async def is_being_upgraded(store: MetadataStore, keyspace: Keyspace) -> bool:
@@ -52,15 +53,23 @@ def standalone_refusal(ports: list[str], port: int) -> str:
 
 
 def _refusal(role: str, settings: Listening, ports: list[str]) -> str:
+    if open_store_ports(settings):
+        secured = f"give the metadata store only a TLS port, and run `magnetar {role} {TLS_TO_STORE} ...`"
+        return _with_remedies(role, ports, secured + " without the setting listen" * bool(settings.listen))
     if settings.tls_dir and settings.internal_listen and not open_ports(settings, is_enforced=True):
         return _with_remedies(role, ports, "run `magnetar access mode enforce` while the broker listens on loopback")
     options = f"--set tls_dir=pki/{role} --set internal_listen=HOST:{INTERNAL_PORTS[role]}"
     options += " --set tls_listen=HOST:7750" if role == "broker" else ""
+    cluster = ""
+    if isinstance(settings, Joining):
+        options += f" {TLS_TO_STORE}" if settings.plain_metadata else ""
+        is_default = settings.cluster == Joining.model_fields["cluster"].default
+        cluster = "" if is_default else f" --cluster {settings.cluster}"
     return _with_remedies(
         role,
         ports,
-        f"run `magnetar certs init pki` once, `magnetar certs issue pki {role} --host HOST`, and `magnetar {role} "
-        f"{options} ...` without the setting listen",
+        f"run `magnetar certs init pki{cluster}` once, `magnetar certs issue pki {role} --host HOST{cluster}`, and "
+        f"`magnetar {role} {options} ...` without the setting listen",
     )
 
 

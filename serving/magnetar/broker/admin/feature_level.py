@@ -66,5 +66,6 @@ class LevelAdmin:
         if servers := await open_servers(self._store, self._keyspace, is_enforced=is_enforced):
             raise operation_refused(
                 f"the feature level cannot be raised yet, because other hosts can use {servers} without TLS and a "
-                "login: enable TLS and `magnetar access mode enforce`, or restart these servers with --insecure"
+                "login: enable TLS, also to the metadata store, and `magnetar access mode enforce`, or restart these "
+                "servers with --insecure"
             )
