@@ -3,11 +3,15 @@
 `make deploy-check` lints the chart and validates all of its manifests.
 """
 
+import json
 import re
 import shlex
 import shutil
 import subprocess
+import threading
+from contextlib import contextmanager
 from functools import reduce
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from operator import getitem
 from pathlib import Path
 from typing import Any
@@ -310,8 +314,62 @@ def test_the_chart_needs_an_issuer_or_the_opt_out_and_proposes_no_switch_of_an_e
     new, existing = (refusal("image.repository=r/m", options=options) for options in ((), ("--is-upgrade",)))
     assert ("security.issuer=" in new, "security.insecure=true" in new) == (True, True)
     assert ("security.issuer=" in existing, "security.insecure=true" in existing) == (False, True)
+    assert "--reuse-values" in existing
     shared = "image.repository=r/m", "security.issuer=ca", "console.url=https://console.example.com"
     assert "console.insecure=true" in refusal(*shared, options=())
+
+
+@contextmanager
+def installed(variant: str, folder: Path):
+    """Serves the part of Kubernetes's API in which Helm looks up a release's Service. Yields Helm's options."""
+    kinds = {"v1": ("services", "Service"), "networking.k8s.io/v1": ("networkpolicies", "NetworkPolicy")}
+    documents = {
+        "/version": {"major": "1", "minor": "36", "gitVersion": "v1.36.0"},
+        "/api": {"kind": "APIVersions", "versions": ["v1"]},
+        "/apis": {"kind": "APIGroupList", "groups": []},
+        "/api/v1/namespaces/n/services/magnetar": of_kind(variant, "Service")["magnetar"],
+    }
+    for version, (name, kind) in kinds.items():
+        resources = [{"name": name, "kind": kind, "namespaced": True, "verbs": ["get", "list"]}]
+        path = f"/apis/{version}" if "/" in version else f"/api/{version}"
+        documents[path] = {"kind": "APIResourceList", "groupVersion": version, "resources": resources}
+
+    class Api(BaseHTTPRequestHandler):
+        def do_GET(self):
+            found = documents.get(self.path.partition("?")[0])
+            self.send_response(200 if found else 404)
+            self.send_header("Content-Type", "application/json")
+            self.end_headers()
+            self.wfile.write(json.dumps(found).encode() if found else b"")
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), Api) as server:
+        threading.Thread(target=server.serve_forever).start()
+        config = {
+            "clusters": [{"name": "c", "cluster": {"server": f"http://127.0.0.1:{server.server_port}"}}],
+            "contexts": [{"name": "c", "context": {"cluster": "c"}}],
+            "current-context": "c",
+        }
+        (folder / "config").touch(0o600)
+        (folder / "config").write_text(json.dumps(config))
+        try:
+            yield f"--kubeconfig={folder / 'config'}", "--namespace=n", "--is-upgrade", "--dry-run=server"
+        finally:
+            server.shutdown()
+
+
+@pytest.mark.parametrize(
+    ("variant", "kept", "switched", "reason"),
+    [
+        ("secured", "security.issuer=ca", "security.insecure=true", "cannot turn off"),
+        ("default", "security.insecure=true", "security.issuer=ca", "cannot turn on"),
+    ],
+)
+def test_an_upgrade_turns_tls_neither_off_nor_on(variant, kept, switched, reason, tmp_path, monkeypatch) -> None:
+    monkeypatch.setenv("KUBECACHEDIR", str(tmp_path))
+    with installed(variant, tmp_path) as options:
+        assert reason in refusal("image.repository=r/m", switched, options=options)
+        # The chart renders, and only then does Helm miss the kinds that this API lacks.
+        assert "unable to build kubernetes objects" in refusal("image.repository=r/m", kept, options=options)
 
 
 @every_variant

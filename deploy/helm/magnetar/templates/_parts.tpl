@@ -185,12 +185,27 @@ affinity:
   valueFrom: {fieldRef: {fieldPath: metadata.name}}
 {{- end }}
 
+{{/* Refuses to turn TLS off or on in an installed release. Its servers would stop halfway, because the restarted ones
+cannot reach the others, and without TLS the metadata store would expose all permissions. `helm template` sees no release. */}}
+{{- define "magnetar.keepsTls" -}}
+{{- with lookup "v1" "Service" .Release.Namespace (include "magnetar.name" .) }}
+{{- $hasTls := false }}
+{{- range .spec.ports }}{{ if eq .name "internal" }}{{ $hasTls = true }}{{ end }}{{ end }}
+{{- if and $hasTls (not $.Values.security.issuer) }}
+{{- fail "this release has TLS, which an upgrade cannot turn off: pass its values with security.issuer again, or use --reuse-values" }}
+{{- else if and (not $hasTls) $.Values.security.issuer }}
+{{- fail "this release has no TLS, which an upgrade cannot turn on: install another release with the issuer, and upgrade this one with --set security.issuer= --set security.insecure=true" }}
+{{- end }}
+{{- end }}
+{{- end }}
+
 {{/* The variable that lets a server start without TLS and logins. Unlike a setting, it also suits an image of 0.6.0. */}}
 {{- define "magnetar.insecure" -}}
+{{- include "magnetar.keepsTls" . }}
 {{- if .Values.security.insecure }}
 - {name: MAGNETAR_INSECURE, value: "true"}
 {{- else if and (not .Values.security.issuer) .Release.IsUpgrade }}
-{{- fail "this release has no TLS and no logins, which an upgrade does not change: confirm that with --set security.insecure=true" }}
+{{- fail "the values have no security.issuer: if this release has TLS, pass its values again or use --reuse-values; if it has none, which an upgrade does not change, confirm that with --set security.insecure=true" }}
 {{- else if not .Values.security.issuer }}
 {{- fail "every pod that reaches the brokers could read and delete messages: turn on TLS and tokens with --set security.issuer=NAME (see docs/operations/kubernetes.md), or do without them with --set security.insecure=true" }}
 {{- end }}
