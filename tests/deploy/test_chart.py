@@ -384,6 +384,12 @@ def test_exactly_the_servers_with_open_ports_opt_out(variant: str) -> None:
         assert ("MAGNETAR_INSECURE" in environment(container, "pod")) == is_open, role
 
 
+def test_only_the_namespaces_of_the_monitoring_read_the_metrics_of_pipelines() -> None:
+    (rule,) = of_kind("one balancer", "NetworkPolicy")["magnetar-pipelines"]["spec"]["ingress"]
+    monitoring = {"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "metrics"}}}
+    assert rule["from"] == [{"podSelector": {}}, monitoring]
+
+
 def test_pods_trust_only_the_ca_of_their_release_and_cannot_read_its_key():
     for role, pod, _ in workloads("production"):
         if role == "backup-volume":

@@ -164,7 +164,8 @@ monitoring: false
 # The namespaces, besides those of clients, that may reach the brokers' HTTP port. It has the metrics, but also the
 # schema registry. If empty, `monitoring` admits the pods labelled as Prometheus in any namespace, unless brokers.pulsar
 # is true. Without this list and brokers.pulsar, the port stays open to all namespaces in a release that was installed
-# before 0.5.0, and with tools that use `helm template`, such as Argo CD.
+# before 0.5.0, and with tools that use `helm template`, such as Argo CD. Only this list limits who may read the metrics
+# of pipelines.
 monitoringNamespaces: []
 
 # If true, a job checks each upgrade or rollback first, and rejects it if it would remove replicas of messages.

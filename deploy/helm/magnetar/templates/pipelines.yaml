@@ -156,8 +156,16 @@ spec:
       {{- include "magnetar.selector" $part | nindent 6 }}
   policyTypes: [Ingress]
   ingress:
-    # Metrics and health.
+    # The metrics need no login, and name the pipelines and some of their topics.
     - ports: [{port: http}]
+      {{- with .Values.monitoringNamespaces }}
+      from:
+        - podSelector: {}
+        {{- range . }}
+        - namespaceSelector:
+            matchLabels: {kubernetes.io/metadata.name: {{ . | quote }}}
+        {{- end }}
+      {{- end }}
 {{- end }}
 {{- if and .Values.pipelines .Values.monitoring }}
 ---
