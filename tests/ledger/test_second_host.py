@@ -132,3 +132,22 @@ def test_writers_share_that_a_bookie_has_failed_and_that_it_works_again():
     busy.stores("b1")
     assert not busy.is_confirmed_by("a1 a2")
     assert not idle.is_confirmed_by("a1 a2")
+
+
+def test_an_idle_writer_does_not_wait_for_a_bookie_that_has_just_failed_another():
+    failed = {}
+    first, idle = HostWriter("a1 a2 b1", failed=failed), HostWriter("a1 a2 b1", failed=failed)
+    first.is_confirmed_by("a1 a2")
+    first.tick(TIMEOUT_S)
+    assert idle.is_confirmed_by("a1 a2")
+    assert idle.reports == [ReportKind.ONE_HOST]
+    idle.stores("b1")
+    assert not idle.is_confirmed_by("a1 a2")
+
+
+@pytest.mark.parametrize(("members", "gone"), [("a1 a2 b1", "b1"), ("a1 a2 a3", "")])
+def test_a_bookie_that_joins_as_the_second_host_paces_the_ledger(members, gone):
+    writer = HostWriter(members)
+    writer.register(on_host("b2"), gone=gone)
+    writer.committed()
+    assert writer.awaited[-1] == {"b2"}

@@ -39,16 +39,18 @@ class SecondHost:
 
     Attributes:
         crowded: The hosts that hold an ack quorum, but may not confirm entries alone.
+        awaited: The members on other hosts for which those wait.
         excused: The mask of the replicas for which the writer would wait if their bookies had not failed recently.
         is_alone: Whether one host may confirm entries. It is true before the first review.
     """
 
-    __slots__ = ("_failed", "_quorum", "crowded", "excused", "is_alone")
+    __slots__ = ("_failed", "_quorum", "awaited", "crowded", "excused", "is_alone")
 
     def __init__(self, quorum: Quorum, failed: FailedUntil) -> None:
         self._quorum = quorum
         self._failed = failed
         self.crowded: tuple[Crowded, ...] = ()
+        self.awaited: frozenset[str] = frozenset()
         self.excused = 0
         self.is_alone = True
 
@@ -73,6 +75,13 @@ class SecondHost:
                     self.crowded += (Crowded(on_host, awaited),)
                 else:
                     self.is_alone = True
+        self.awaited = frozenset(one.bookie for one in counted for host in self.crowded if one.bit & host.awaited)
+
+    def is_outdated(self, now: float) -> bool:
+        """Returns whether another writer may have found that a bookie works again, or that an awaited one fails."""
+        if self.excused:
+            return True
+        return bool(self._failed) and any(now < self._failed.get(name, now) for name in self.awaited)
 
     def must_wait(self, entry_id: int, acks: int) -> bool:
         """Returns whether an entry with these acknowledgements has to wait for a bookie on another host."""

@@ -346,7 +346,7 @@ class WriterCore:
             for chunk in self._chunks(queued):
                 for member in self._members:
                     self._offer(member, chunk, now)
-        if self._hosts.excused:  # Another writer may have found that the bookie works again.
+        if self._hosts.is_outdated(now):
             self._review = True
         return self._end(now)
 
@@ -826,7 +826,7 @@ class WriterCore:
     def _review_hosts(self, now: float) -> None:
         """Decides for which hosts entries wait, and confirms those that no longer have to."""
         hosts, change = self._hosts, self._change
-        had_to_wait, was_alone = hosts.crowded, hosts.is_alone
+        had_to_wait, was_alone, awaited = hosts.crowded, hosts.is_alone, hosts.awaited
         # While the metadata store hangs, the spares cannot join, so the wait for them has the limit of an add.
         until = now if change is None else change.began + self._timeout_s
         hosts.review(self._members, change.spares if change and now < until else {}, self._registered, now)
@@ -834,9 +834,8 @@ class WriterCore:
             self._wake(until)
         if hosts.is_alone and not was_alone:
             self._out.append(Report(ReportKind.ONE_HOST, "", f"ledger=`{self.ledger_id}`"))
-        if hosts.crowded != had_to_wait and not self._recovery:
-            awaited = (one.bookie for one in self._members if any(one.bit & host.awaited for host in hosts.crowded))
-            self._out.append(Awaits(frozenset(awaited) - {VACANT}))
+        if hosts.awaited != awaited and not self._recovery:
+            self._out.append(Awaits(hosts.awaited))
         if had_to_wait and self._advance():
             self._check_lag(now)
 
