@@ -151,3 +151,16 @@ def test_a_bookie_that_joins_as_the_second_host_paces_the_ledger(members, gone):
     writer.register(on_host("b2"), gone=gone)
     writer.committed()
     assert writer.awaited[-1] == {"b2"}
+
+
+def test_only_a_second_host_that_has_missed_entries_and_could_take_them_is_named():
+    writer = HostWriter("a1 a2 b1")
+    writer.register(gone="b1")
+    writer.register(on_host("b1"))
+    assert writer.is_confirmed_by("a1 b1")
+    assert not writer.core.second_host_lacks_entries
+    writer.register(gone="b1")
+    assert writer.is_confirmed_by("a1 a2")
+    assert not writer.core.second_host_lacks_entries
+    writer.register(on_host("b1"))
+    assert writer.core.second_host_lacks_entries

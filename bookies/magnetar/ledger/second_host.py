@@ -8,6 +8,7 @@ Placement gives no host an ack quorum if it can (see `placement/domains.py`). Wi
 3. A failed member that is the last one on another host keeps its slot while it has a session, so that the rule applies
    again as soon as it responds.
 4. If all members are on one host, a spare on another host replaces one of them.
+5. A ledger whose second host has missed entries ends early, because repair copies them only after that.
 
 A recovery needs no change, because the writer only ever waits for more acknowledgements than the ack quorum. Ledgers
 with an ack quorum of 1 do not want a second copy, and those with strict placement are confirmed in two racks anyway.
@@ -42,9 +43,10 @@ class SecondHost:
         awaited: The members on other hosts for which those wait.
         excused: The mask of the replicas for which the writer would wait if their bookies had not failed recently.
         is_alone: Whether one host may confirm entries. It is true before the first review.
+        left_out: The members on other hosts for which entries have not always waited.
     """
 
-    __slots__ = ("_failed", "_quorum", "awaited", "crowded", "excused", "is_alone")
+    __slots__ = ("_failed", "_quorum", "awaited", "crowded", "excused", "is_alone", "left_out")
 
     def __init__(self, quorum: Quorum, failed: FailedUntil) -> None:
         self._quorum = quorum
@@ -53,6 +55,7 @@ class SecondHost:
         self.awaited: frozenset[str] = frozenset()
         self.excused = 0
         self.is_alone = True
+        self.left_out: frozenset[str] = frozenset()
 
     def review(self, members: Sequence[Member], joining: Mapping[int, str], registered: Registered, now: float) -> None:
         """Follows a change of the members. `joining` has the spares of a change that is still worth waiting for."""
@@ -75,6 +78,7 @@ class SecondHost:
                     self.crowded += (Crowded(on_host, awaited),)
                 else:
                     self.is_alone = True
+                    self.left_out |= {one.bookie for one in members if one.host not in (host, None)}
         self.awaited = frozenset(one.bookie for one in counted for host in self.crowded if one.bit & host.awaited)
 
     def is_outdated(self, now: float) -> bool:

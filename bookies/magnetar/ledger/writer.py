@@ -283,6 +283,13 @@ class WriterCore:
         )
         return not self.quorum.can_acknowledge(self._all & ~full)
 
+    @property
+    def second_host_lacks_entries(self) -> bool:
+        """Whether a writable bookie lacks entries that one other host has confirmed alone."""
+        known = (self._registered.get(name) for name in self._hosts.left_out)
+        back = {one.bookie_id for one in known if one is not None and one.state is BookieState.WRITABLE}
+        return bool(back) and any(gap.bookie in back for gap in self.unreplicated())
+
     def unreplicated(self) -> list[Unreplicated]:
         """Returns the confirmed entries that a replica's bookie did not acknowledge. Repair checks and copies them."""
         ends = [first - 1 for first, _ in self._history[1:]]

@@ -156,6 +156,11 @@ class WriterTask:
         return self._core.unreplicated()
 
     @property
+    def second_host_lacks_entries(self) -> bool:
+        """Whether a writable bookie lacks entries that one other host has confirmed alone."""
+        return self._core.second_host_lacks_entries
+
+    @property
     def lane(self) -> Lane:
         """The lane of the ledger's current bookies."""
         return (self._flow or self._join_lane()).lane

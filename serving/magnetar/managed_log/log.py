@@ -801,13 +801,15 @@ class ManagedLog:
 
         When the only bookie of a rack restarts, writers replace it with a bookie of another rack and never switch back.
         Only a new ledger uses that rack again. Waiting for `lacking_rack_s` prevents a bookie that keeps restarting
-        from causing many small segments.
+        from causing many small segments. Ledgers whose second host has missed entries end too, so that it gets them.
         """
         shard, now = self._shard, self._loop.time()
+        on_one_host = shard.ledgers_on_one_host()
         since = self._lacks_rack_since = {
             ledger_id: self._lacks_rack_since.get(ledger_id, now)
             for ledger_id, ledger in shard.ledgers.items()
-            if shard.client.could_gain_rack(ledger) and shard.client.fills_all_replicas(shard.placement)
+            if (ledger_id in on_one_host or shard.client.could_gain_rack(ledger))
+            and shard.client.fills_all_replicas(shard.placement)
         }
         if due := {ledger_id for ledger_id, began in since.items() if now - began >= shard.settings.lacking_rack_s}:
             self._end_ledgers(lambda ledger: ledger.ledger_id in due)

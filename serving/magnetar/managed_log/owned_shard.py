@@ -312,6 +312,10 @@ class OwnedShard:
         ]
         return replace(change, put_copies=tuple(copies))
 
+    def ledgers_on_one_host(self) -> set[int]:
+        """Returns the open ledgers with entries that only one host has, although their second host could take them."""
+        return {writer.ledger_id for writer in self._writers if writer.second_host_lacks_entries}
+
     def _missed(self, ledger_id: int) -> Sequence[Unreplicated]:
         """Returns the ledger's under-replicated entries, as found by its recovery or reported by its writer."""
         if ledger_id in self._recovered:

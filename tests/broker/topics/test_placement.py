@@ -15,7 +15,7 @@ from magnetar.client import EARLIEST, LATEST, Client
 from magnetar.client.errors import InvalidArgument, OperationRefused
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.model.records import LedgerPurpose, LedgerRecord, LedgerState
-from testing.broker_world import PATIENCE_S, TOPIC, Cluster
+from testing.broker_world import PATIENCE_S, TOPIC, Cluster, eventually
 
 
 class Racks(Cluster):
@@ -207,6 +207,23 @@ async def test_open_ledgers_return_to_a_rack_whose_only_bookie_restarted(tmp_pat
         await cluster.until_open(lambda ledger: racks(ledger) == "abc")
         await send_and_acknowledge(client)
         assert {racks(ledger) for ledger in await cluster.ledgers()} == {"abc"}
+
+
+async def test_a_second_host_gets_the_messages_that_it_missed_during_a_restart(tmp_path: Path) -> None:
+    async with Racks(tmp_path) as cluster:
+        for name in ("a1", "a2", "b1"):
+            await cluster.start_bookie(name, {"node": name[0]})
+        broker = await cluster.start_broker(trim_interval_s=0.02)
+        async with Client(broker.address, timeout=PATIENCE_S) as client, client.producer(TOPIC) as producer:
+            await producer.send(b"on both hosts")
+            [shard], [segment] = broker.served, await cluster.ledgers()
+            shard.log._shard.settings = replace(shard.log._shard.settings, lacking_rack_s=0.05)
+            await cluster.leave("b1")
+            await producer.send(b"on one host")
+            await eventually(shard.log.next_trim_us)
+            await cluster.start_bookie("b1", {"node": "b"})
+            await cluster.until_open(lambda ledger: ledger.ledger_id != segment.ledger_id)
+            assert (await cluster.store.range(cluster.keyspace.copies_prefix(segment.ledger_id))).items
 
 
 async def test_policies_that_cannot_be_met_are_refused(tmp_path: Path) -> None:
