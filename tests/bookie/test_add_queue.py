@@ -9,6 +9,7 @@ import pytest
 
 from magnetar.ledger.add_queue import AddQueue
 from magnetar.ledger.client import CommitOutcome, LedgerClient, LedgerLost, LostReason, WriterTask
+from magnetar.ledger.pacing.backlog import FLOOR_BYTES
 from magnetar.ledger.transport.bookie_directory import BookieDirectory
 from magnetar.ledger.transport.bookie_rpc import AddGroup, AddResult, AddStatus, LacQuery, PendingResult
 from magnetar.ledger.transport.bookie_wire import FRAME_BYTES_MAX, ITEMS_PER_FRAME_MAX
@@ -146,3 +147,20 @@ async def test_an_exception_in_one_writer_does_not_stop_the_others(directory: An
     queue.before_sending(lambda _: queue.add(NAMES[:1], writer(2).add(0), results, 2))
     await results.complete.wait()
     assert results.statuses == {2: AddStatus.OK}
+
+
+async def test_probes_do_not_pile_up_at_a_silent_bookie(directory: Any, held_disk: Any, writer: Any) -> None:
+    queue, first, probes, later = AddQueue(directory, timeout_s=0.01), Results(1), Results(3), Results(1)
+    held_disk.hold()
+    queue.add(NAMES[:1], writer(1).add(0, payload=bytes(FLOOR_BYTES)), first, 0)
+    await held_disk.syncing.wait()
+    await asyncio.sleep(0.1)
+    for number in range(3):
+        queue.add(NAMES[:1], writer(number + 2).add(0), probes, number)
+    await probes.complete.wait()
+    assert (set(probes.statuses.values()), len(directory.rpc(NAMES[0]).calls)) == ({AddStatus.BUSY}, 1)
+    held_disk.release()
+    await first.complete.wait()
+    queue.add(NAMES[:1], writer(2).add(0), later, 0)
+    await later.complete.wait()
+    assert later.statuses == {0: AddStatus.OK}

@@ -73,7 +73,7 @@ def test_a_failed_host_is_reported_and_keeps_its_slot_and_is_awaited_again_once_
     assert writer.is_confirmed_by("a1 a2")
     writer.stores("b1")
     assert not writer.is_confirmed_by("a1 a2")
-    assert (writer.changes, writer.awaited) == ([], [{"b1"}, set(), {"b1"}])
+    assert (writer.changes, writer.awaited) == ([], [{"b1"}])
 
 
 def test_a_busy_host_is_awaited_and_named_as_the_reason():
@@ -89,6 +89,7 @@ def test_a_host_without_a_session_or_without_space_is_replaced_and_not_awaited(c
     assert not writer.is_confirmed_by("a1 a2")
     writer.register(on_host("b1", state=BookieState.READ_ONLY), **change)
     assert (writer.core.lac, writer.reports, writer.changes) == (0, [ReportKind.ONE_HOST], ["a1 a2 a3"])
+    assert writer.awaited == [{"b1"}, set()]
 
 
 def test_entries_wait_for_a_spare_on_another_host_but_not_for_a_metadata_store_that_hangs():
@@ -164,3 +165,11 @@ def test_only_a_second_host_that_has_missed_entries_and_could_take_them_is_named
     assert not writer.core.second_host_lacks_entries
     writer.register(on_host("b1"))
     assert writer.core.second_host_lacks_entries
+
+
+def test_no_entries_pile_up_for_a_bookie_that_has_failed_another_writer():
+    writer = HostWriter("a1 a2 b1", failed={"b1": 30.0})
+    assert writer.is_confirmed_by("a1 a2")
+    writer.response("b1", AddStatus.BUSY)
+    assert writer.core.is_replicated
+    assert writer.reports == [ReportKind.MEMBER_FAILED]

@@ -7,6 +7,8 @@ ledgers therefore needs one future per bookie instead of one per add. The queue 
 2. Each add gets its own result, so one fenced or rejected ledger does not affect the others in its call.
 3. Bookies are independent of each other. The queue holds nothing back and never waits for a response. It reports its
    calls and their results to `lanes`, where logs wait before they pass an entry to a writer.
+4. A silent bookie with a full backlog gets no further call, whose adds fail as BUSY. Late responses are dropped, so the
+   probes of many writers would keep a slow bookie looking silent for as long as a flood lasts.
 
 A call costs far more than an add in it. A writer whose entry nobody waits for can therefore `defer` adding it.
 """
@@ -17,7 +19,7 @@ from functools import partial
 
 from magnetar.ledger.driver import NO_ADD_RESPONSE, log, response_of
 from magnetar.ledger.metrics import PlainCounter
-from magnetar.ledger.pacing.backlog import Backlog, Call
+from magnetar.ledger.pacing.backlog import FLOOR_BYTES, Backlog, Call
 from magnetar.ledger.pacing.lanes import Lanes
 from magnetar.ledger.transport.bookie_rpc import (
     AddGroup,
@@ -41,6 +43,7 @@ REVIEW_S = 0.1
 """How often waiting logs are looked at although no bookie responds."""
 
 _OK = AddStatus.OK
+_SILENT = AddResult(AddStatus.BUSY, "the bookie has yet to respond to earlier adds")
 
 
 class _Batch:
@@ -61,6 +64,7 @@ class AddQueue:
 
     def __init__(self, bookies: Bookies, frames: PlainCounter | None = None, timeout_s: float = CALL_TIMEOUT_S) -> None:
         self.lanes = Lanes(timeout_s)
+        self._timeout_s = timeout_s
         self._review: asyncio.TimerHandle | None = None
         self._frames = frames
         self._loop = asyncio.get_running_loop()
@@ -137,6 +141,10 @@ class AddQueue:
             self._frames.value += len(batches)
         for batch in batches:
             rpc, backlog = self._bookies.rpc(batch.bookie), self.lanes.backlogs[batch.bookie]
+            if backlog.sent_bytes >= FLOOR_BYTES and backlog.is_silent(self._timeout_s, now):
+                for listener, sequence in zip(batch.listeners, batch.sequences, strict=True):
+                    self._loop.call_soon(listener, sequence, _SILENT, now)
+                continue
             if isinstance(rpc, BatchingBookieRpc):
                 on_results = partial(self._on_results, batch, backlog, backlog.sent(batch.frame_bytes, now))
                 rpc.add_all(batch.groups, batch.frame_bytes).add_done_callback(on_results)

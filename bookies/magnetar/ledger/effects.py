@@ -93,7 +93,7 @@ class RollNeeded:
 
 @dataclass(frozen=True, slots=True)
 class Awaits:
-    """Reports for which bookies entries now wait although the others could form an ack quorum."""
+    """Reports which bookies now set the pace, although the others could form an ack quorum."""
 
     bookies: frozenset[str]
 

@@ -5,6 +5,7 @@ Placement gives no host an ack quorum if it can (see `placement/domains.py`). Wi
 1. An entry is confirmed only once bookies on two hosts have stored it.
 2. The writer stops waiting for a bookie when that has failed or has lost its session, and reports that one host
    confirms alone. The other writers of the process do not wait for that bookie either, until it stores an entry again.
+   Nor do they keep entries to resend, which would all arrive at once and make it time out again.
 3. A failed member that is the last one on another host keeps its slot while it has a session, so that the rule applies
    again as soon as it responds.
 4. If all members are on one host, a spare on another host replaces one of them.
@@ -40,7 +41,8 @@ class SecondHost:
 
     Attributes:
         crowded: The hosts that hold an ack quorum, but may not confirm entries alone.
-        awaited: The members on other hosts for which those wait.
+        awaited: The members on other hosts that set the pace. One that has failed but has a session is among them,
+            because it could never catch up with a flood.
         excused: The mask of the replicas for which the writer would wait if their bookies had not failed recently.
         is_alone: Whether one host may confirm entries. It is true before the first review.
         left_out: The members on other hosts for which entries have not always waited.
@@ -67,7 +69,7 @@ class SecondHost:
             if (bookie := registered.get(name)) is not None and bookie.state is not BookieState.READ_ONLY
         }
         failed = sum(1 << replica for replica in working if now < self._failed.get(names[replica], now))
-        self.crowded, self.excused, self.is_alone = (), 0, False
+        self.crowded, self.excused, self.is_alone, pacing = (), 0, False, set[str]()
         for host in dict.fromkeys(member.host for member in counted if member.host is not None):
             # A member whose host is unknown could be on any of them.
             on_host = sum(member.bit for member in counted if member.host in (host, None))
@@ -76,10 +78,14 @@ class SecondHost:
                 self.excused |= elsewhere & failed
                 if awaited := elsewhere & ~failed:
                     self.crowded += (Crowded(on_host, awaited),)
+                    pacing.update(one.bookie for one in counted if one.bit & awaited)
                 else:
                     self.is_alone = True
                     self.left_out |= {one.bookie for one in members if one.host not in (host, None)}
-        self.awaited = frozenset(one.bookie for one in counted for host in self.crowded if one.bit & host.awaited)
+                    pacing.update(
+                        one.bookie for one in counted if not one.bit & on_host and _may_return(one, registered)
+                    )
+        self.awaited = frozenset(pacing)
 
     def is_outdated(self, now: float) -> bool:
         """Returns whether another writer may have found that a bookie works again, or that an awaited one fails."""
@@ -103,15 +109,18 @@ class SecondHost:
         filled = filled_mask(member.bookie for member in members)
 
         def keeps_slot(member: Member) -> bool:
-            bookie = registered.get(member.bookie)
             others = hosts.union(one.host for one in members if one.bookie and one is not member)
             return (
                 member.state is MemberState.FAILED
-                and bookie is not None
-                and bookie.state is BookieState.WRITABLE
+                and _may_return(member, registered)
                 and len(others) == 1
                 and member.host not in others
                 and self._quorum.can_acknowledge(filled & ~member.bit)
             )
 
         return [replica for replica in failing if not keeps_slot(members[replica])]
+
+
+def _may_return(member: Member, registered: Registered) -> bool:
+    bookie = registered.get(member.bookie)
+    return member.state is not MemberState.REJECTED and bookie is not None and bookie.state is BookieState.WRITABLE

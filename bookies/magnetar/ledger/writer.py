@@ -374,7 +374,7 @@ class WriterCore:
             self._drop(sent)
         elif status in _LOSING:
             self._lose(_LOSING[status], f"{sent.member.bookie}: {result.message}")
-        elif status in _RETRIED and sent.member.state is not PROBING:
+        elif status in _RETRIED and sent.member.state is not PROBING and not self._hosts.excused & sent.member.bit:
             self._resend_later(sent, result, now)
         else:
             self._report_violation(sent.member.bookie, result)
