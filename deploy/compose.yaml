@@ -6,7 +6,8 @@
 #
 # The containers restart after a reboot of the host, except for a bookie whose disk has failed.
 #
-# The cluster has no TLS or authentication (MAGNETAR_INSECURE), so only the brokers' ports are published, and only on 127.0.0.1.
+# The cluster has no TLS or authentication (MAGNETAR_INSECURE), so only the brokers' ports are published, and only on
+# 127.0.0.1.
 #
 # | Client | On this host            | In another container  |
 # | Python | 127.0.0.1:7650          | broker0:7650          |

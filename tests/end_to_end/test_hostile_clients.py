@@ -20,6 +20,7 @@ import pytest
 import zstandard
 
 from magnetar.client import EARLIEST, Client, MagnetarError, connect
+from magnetar.native.handshake import CLIENT_FEATURE
 from magnetar.v1 import admin_pb2, broker_pb2, common_pb2, metadata_pb2
 from magnetar.wire.batch import Codec, Columns, encode_batch, parse_header, restamp
 from testing.forked_server import ForkedServer
@@ -110,7 +111,9 @@ class Raw:
         }[method]
 
     async def handshake(self) -> Raw:
-        await self.send(hello=common_pb2.Hello(protocol_min=2, protocol_max=2, name="hostile"))
+        await self.send(
+            hello=common_pb2.Hello(protocol_min=2, protocol_max=2, name="hostile", features=[CLIENT_FEATURE])
+        )
         assert (await self.receive()).hello.protocol == 2
         return self
 

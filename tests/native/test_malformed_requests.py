@@ -8,6 +8,7 @@ import grpc
 import grpc.aio
 import pytest
 
+from magnetar.native.handshake import CLIENT_FEATURE
 from magnetar.v1 import admin_pb2, broker_pb2, common_pb2
 from testing.broker_world import TOPIC, Calls, ProduceClient, batch, refusal
 
@@ -53,7 +54,7 @@ async def test_a_request_without_fields_is_refused_with_a_message(calls: Calls) 
 @pytest.mark.parametrize("method", ["Produce", "Consume"])
 async def test_a_malformed_frame_ends_its_stream_with_the_reason(calls: Calls, method: str) -> None:
     response = broker_pb2.ProduceResponse if method == "Produce" else broker_pb2.ConsumeResponse
-    handshake = common_pb2.Hello(protocol_min=2, protocol_max=2)
+    handshake = common_pb2.Hello(protocol_min=2, protocol_max=2, features=[CLIENT_FEATURE])
     request = broker_pb2.ProduceRequest if method == "Produce" else broker_pb2.ConsumeRequest
     for frames in ([JUNK], [request(hello=handshake).SerializeToString(), JUNK]):
         call = calls.channel.stream_stream(f"/magnetar.v1.BrokerService/{method}")()

@@ -7,6 +7,7 @@ import pytest
 
 from magnetar.broker.broker import Broker
 from magnetar.catalog.producer_names import named_producer_id
+from magnetar.native.handshake import CLIENT_FEATURE
 from magnetar.native.produce import WINDOW_BYTES_MAX
 from magnetar.shard.producers.dedup import UNNAMED_IDLE_US
 from magnetar.shard.shard import ServedShard
@@ -267,7 +268,7 @@ async def test_a_stream_begins_with_hello_and_a_protocol_in_common(calls: Calls)
     assert "`3-4`" in error.message
     assert "`2-2`" in error.message
     both = stream()
-    await both.send(hello=common_pb2.Hello(protocol_min=2, protocol_max=9))
+    await both.send(hello=common_pb2.Hello(protocol_min=2, protocol_max=9, features=[CLIENT_FEATURE]))
     assert (await both.receive()).hello.max_message_bytes == 5 << 20
 
 

@@ -12,6 +12,7 @@ from prometheus_client import CollectorRegistry
 
 from magnetar.broker.server import relay
 from magnetar.client import ClusterUnavailable, NotAuthenticated, OperationRefused, connect
+from magnetar.native.handshake import CLIENT_FEATURE
 from magnetar.node.authorization import Caller, PortKind
 from magnetar.node.certificates import new_authority
 from magnetar.node.tls import ServerCertificate
@@ -25,7 +26,9 @@ from testing.hidden_brokers import network as network
 HERE = "127.0.0.1:0"
 PRODUCE, RESOLVE = "/magnetar.v1.BrokerService/Produce", "/magnetar.v1.BrokerService/Resolve"
 AUTHORITY = new_authority("test", days=1)
-HELLO = broker_pb2.ProduceRequest(hello=common_pb2.Hello(protocol_min=2, protocol_max=2)).SerializeToString()
+HELLO = broker_pb2.ProduceRequest(
+    hello=common_pb2.Hello(protocol_min=2, protocol_max=2, features=[CLIENT_FEATURE])
+).SerializeToString()
 
 
 def to(address, token=""):
