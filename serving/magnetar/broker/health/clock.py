@@ -3,8 +3,7 @@
 Deleting by age is irreversible, so the wall clock must be confirmed by a second source of time, called a witness:
 
 1. In a cluster, the witnesses are the bookies. The clock is trusted if the broker and the bookies that agree with it
-   outnumber the other bookies. A bookie that does not respond counts against the clock, and a bookie whose version is
-   too old to report its time does not count at all.
+   outnumber the other bookies. A bookie that does not respond counts against the clock.
 2. On a single host all servers share one clock, so the clock can only be compared with its own earlier readings. A jump
    suspends trust for a time equal to the size of the jump, but at most for HOLD_MAX_US.
 3. Between two checks, the expected time is the time of the last check plus the elapsed monotonic time. A wall clock
