@@ -140,6 +140,14 @@ def test_an_lz4_frame_ends_after_its_optional_fields(option):
             decompress_records(3, memoryview(damaged), len(plain) - 1)
 
 
+def test_only_a_new_batch_is_refused_for_its_number_of_zstd_frames():
+    frame = zstandard.compress(b"a")
+    assert decompress_records(4, memoryview(frame * 1000), 2000, strict=True) == b"a" * 1000
+    with pytest.raises(MalformedBatch, match="too many zstd frames"):
+        decompress_records(4, memoryview(frame * 1001), 2000, strict=True)
+    assert decompress_records(4, memoryview(frame * 1001), 2000) == b"a" * 1001
+
+
 def test_the_limit_covers_all_zstd_frames_and_the_last_must_be_complete():
     skippable = b"\x50\x2a\x4d\x18\1\0\0\0x"
     last = zstandard.ZstdCompressor(write_checksum=True, write_content_size=False).compress(b"b" * 300_000)

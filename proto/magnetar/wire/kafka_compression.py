@@ -5,15 +5,18 @@ Pure: this module does no I/O.
 
 import struct
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from compression import zstd
 from contextlib import suppress
 from enum import IntEnum
+from itertools import islice
 
 from cramjam import Buffer, DecompressionError, OutputLimitExceededError, lz4, snappy
 
 from magnetar.wire.columns import MalformedBatch
 
+ZSTD_FRAMES_MAX = 1000
+"""The limit for a new batch. Clients send one frame, and even an empty one takes about 10 microseconds to read."""
 _GZIP_WINDOW = 31
 _LZ4_MAGIC = b"\x04\x22\x4d\x18"
 _LZ4_HEADER_SIZE_MIN = 7
@@ -52,6 +55,8 @@ def decompress_records(codec: int, data: memoryview, size_bytes_max: int, *, str
         RecordsTooLarge: The records exceed the limit.
         MalformedBatch: The data is damaged.
     """
+    if strict and codec == RecordsCodec.ZSTD and any(islice(_zstd_frames(data), ZSTD_FRAMES_MAX, None)):
+        raise MalformedBatch(f"the records have too many zstd frames: compress them as one (max=`{ZSTD_FRAMES_MAX}`)")
     try:
         records, is_complete = _DECOMPRESS[codec](data, size_bytes_max)
     except (zlib.error, zstd.ZstdError, DecompressionError) as error:
@@ -109,16 +114,25 @@ def _lz4_frame_end(data: memoryview) -> int:
 def _zstd(data: memoryview, size_bytes_max: int) -> tuple[bytes, bool]:
     found: list[bytes] = []
     left, is_complete = size_bytes_max, True
-    while data and left >= 0:
+    for packed in _zstd_frames(data):
         # Each decompressor gets only its own frame, because it would copy all that follows.
+        frame = zstd.ZstdDecompressor()
+        found.append(frame.decompress(packed, left + 1))
+        left, is_complete = left - len(found[-1]), frame.eof and not frame.unused_data
+        if left < 0:
+            break
+    return b"".join(found), is_complete
+
+
+def _zstd_frames(data: memoryview) -> Iterator[memoryview]:
+    """Yields the frames. Everything from a damaged or truncated frame onward counts as the last one."""
+    while data:
         try:
             size = zstd.get_frame_size(data)
         except zstd.ZstdError:
             size = len(data)
-        frame = zstd.ZstdDecompressor()
-        found.append(frame.decompress(data[:size], left + 1))
-        data, left, is_complete = data[size:], left - len(found[-1]), frame.eof and not frame.unused_data
-    return b"".join(found), is_complete
+        yield data[:size]
+        data = data[size:]
 
 
 def _snappy(data: memoryview, size_bytes_max: int) -> tuple[bytes, bool]:
