@@ -52,6 +52,7 @@ async def test_every_setting_is_kept_or_reported(cluster, tmp_path, command):
         ({"retention": "100s", "retention_bytes": 1}, False, {"retention", "retention_bytes"}),
         ({"retention": "7d", "retention_bytes": 1}, True, {"retention_bytes"}),
         ({"retention": "7d", "ttl": "100s", "cleanup": "compact,delete"}, False, {"ttl", "cleanup"}),
+        ({"retention": "7d", "cleanup": "compact"}, False, {"retention", "cleanup"}),
         ({"retention": "7d", "quota_bytes": 1, "quota_action": "drop-oldest"}, False, {"quota_bytes"}),
     ],
 )
@@ -84,3 +85,18 @@ async def test_a_short_retention_returns_with_a_topic_whose_messages_all_wait_fo
     await topics.delete("t")
     assert (await topics.restore("t", at)).reset_settings == {}
     assert ((await topics.policy("t")).retention.seconds, await cluster.backlog("t", "s", 3)) == (1, [0, 1, 2])
+
+
+async def test_a_topic_that_loses_its_compaction_keeps_its_keys_after_they_are_consumed(cluster):
+    topics = cluster.admin.topics
+    await topics.create("t")
+    await cluster.admin.subscriptions.create("t", "s", type="queue")
+    await cluster.send("t", range(3))
+    await topics.policy("t", cleanup="compact")
+    at = await cluster.moment()
+    await topics.delete("t")
+    assert (await topics.restore("t", at)).reset_settings == {"cleanup": "compact", "retention": None}
+    assert await cluster.backlog("t", "s", 3) == [0, 1, 2]
+    await cluster.roll("t")
+    await cluster.rounds()
+    assert await cluster.numbers("t") == [0, 1, 2]

@@ -6,7 +6,7 @@ Pure: this module does no I/O.
 from collections.abc import Set
 from dataclasses import dataclass, replace
 
-from magnetar.metadata.model.records import QuotaAction, RetentionPolicy, TopicRecord
+from magnetar.metadata.model.records import Cleanup, QuotaAction, RetentionPolicy, TopicRecord
 from magnetar.runtime.policies import POLICIES
 
 GRACE_US = 300_000_000
@@ -22,6 +22,7 @@ class Contents:
         size_bytes: The size of the topic. `shard_bytes` is that of its largest shard.
         is_held: Whether the first message of each shard waits for a subscription.
         subscriptions_age_us: The age of the oldest subscription, or None if there is none.
+        stays_compacted: Whether the topic keeps its cleanup policy in any case.
     """
 
     age_us: int | None
@@ -29,6 +30,7 @@ class Contents:
     shard_bytes: int
     is_held: bool
     subscriptions_age_us: int | None
+    stays_compacted: bool
 
 
 def kept_settings(former: RetentionPolicy, contents: Contents) -> set[str]:
@@ -47,8 +49,12 @@ def kept_settings(former: RetentionPolicy, contents: Contents) -> set[str]:
         or not 0 < (former.quota_bytes or 0) < contents.size_bytes,
         "expire_subscriptions": not former.expire_subscriptions_us
         or outlasts(former.expire_subscriptions_us, contents.subscriptions_age_us),
-        "cleanup": not former.compacts or contents.age_us is None,
+        "cleanup": not former.compacts or contents.age_us is None or contents.stays_compacted,
     }
+    keeps_keys = former.cleanup is Cleanup.COMPACT or not (former.retention_us or former.retention_bytes)
+    if keeps_keys and not is_harmless["cleanup"]:
+        # Compaction kept the last message of each key forever. Without it, the retention would begin to delete them.
+        is_harmless |= {"retention": False, "retention_bytes": not former.retention_bytes}
     return {name for name, harmless in is_harmless.items() if harmless}
 
 

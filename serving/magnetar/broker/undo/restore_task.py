@@ -135,7 +135,6 @@ class TopicRestoreAt:
         if not request.subscription:
             contents = olds[0].contents(parts.now_us(), has_former_name=self._has_former_name)
             self._kept_settings = kept_settings(former.keeping, contents)
-            self._kept_settings |= {"cleanup"} if olds[0].stays_compacted else set()
             await self._note_differences(olds, groups)
         if request.dry_run:
             async with self._limits.admit(request.topic, self._creator(olds[0])):

@@ -113,6 +113,7 @@ class OldTopic:
             max(sizes, default=0),
             has_former_name and all(plan.is_held for plan in self.shards),
             max((now_us - one.created_us for one in self.subscriptions), default=None),
+            self.stays_compacted,
         )
 
 
