@@ -3,6 +3,7 @@
 import pytest
 
 from magnetar.client import EARLIEST, LATEST, AlreadyExists, MessageId
+from magnetar.client._tooling.admin import skip_ranges
 from magnetar.metadata.model.codec import encode_counter
 from magnetar.metadata.store import Put
 from magnetar.node.authorization import Caller
@@ -90,6 +91,17 @@ async def test_an_undo_leaves_out_what_was_acknowledged_just_before_and_since(cl
     await subscriptions.seek("t", "s", LATEST)
     await undo(cluster, change)
     assert await cluster.backlog(COPY, "s", 6) == [1, 3, 4, 6, 7, 9]
+
+
+async def test_an_undo_leaves_out_what_was_acknowledged_between_a_preview_and_its_skip(cluster, subscriptions):
+    [shard] = (await cluster.admin.topics.describe("t")).shards
+    at = await cluster.moment()
+    await acknowledge(cluster, {2, 3, 5})
+    assert (await skip_ranges(cluster.client, "t", "s", [(shard.shard, 0, 6)]))[0] == 3
+    [change] = await cluster.admin.topics.undoable()
+    found = await cluster.admin.topics.restore("t", at, subscription="s", only=change.only)
+    assert (found.messages, await cluster.backlog(COPY, "s", 3)) == (3, [0, 1, 4])
+    assert "a consumer had already received" in found.notices[0]
 
 
 async def test_a_seek_backwards_is_undone_in_place(cluster, subscriptions):

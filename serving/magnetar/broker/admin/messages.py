@@ -6,13 +6,11 @@ A request is divided among the topic's shards, and each part is handled by the o
 import asyncio
 from collections.abc import Callable, Iterable, Iterator
 from copy import copy
-from itertools import islice
 
 from magnetar.broker.geo.service import GeoReplication
 from magnetar.broker.geo.unsent_ids import check_arrived
 from magnetar.broker.stats.group_reports import GroupReports
 from magnetar.broker.stats.shard_owners import ShardOwners
-from magnetar.broker.undo.backlog import acked_ranges
 from magnetar.broker.undo.schedules import restored_id
 from magnetar.catalog.companion_topics import SCHEDULE_SUBSCRIPTION
 from magnetar.catalog.errors import RETRY_AFTER_MS, checked_name, operation_refused, topic_name
@@ -376,15 +374,16 @@ async def _skip(shard: ServedShard, name: str, request: pb.SkipMessagesRequest) 
         await _range(shard, name, request)
     ]
     if not request.ranges and request.WhichOneof("what") != "offset":
-        ranges = _unacknowledged_parts(cursor, *ranges[0])
+        ranges = _unacknowledged_parts(cursor, ranges)
     start, end = shard.log.start_offset, shard.log.end_offset
     response = pb.SkipMessagesResponse()
     if name != SCHEDULE_SUBSCRIPTION and not cursor.outgoing.offsets and not request.dry_run:
         # Concurrent acknowledgements share their writes.
         parts = [(max(first, cursor.floor, start), min(last, end)) for first, last in ranges]
         parts = [(first, last) for first, last in parts if first < last]
+        for first, last in _unacknowledged_parts(cursor, parts):
+            response.ranges.add(shard_id=shard.shard_id, first_offset=first, end_offset=last)
         response.messages = sum(await bounded_map(lambda part: shard.skip(name, *part), parts, SKIPPED_RANGES_AT_ONCE))
-        response.ranges.extend(pb.OffsetRange(shard_id=shard.shard_id, first_offset=a, end_offset=b) for a, b in parts)
         return response
     for first, last in ranges:
         first, last = max(first, cursor.floor, start), min(last, end)
@@ -399,13 +398,16 @@ async def _skip(shard: ServedShard, name: str, request: pb.SkipMessagesRequest) 
     return response
 
 
-def _unacknowledged_parts(cursor: Cursor, first: int, end: int) -> list[tuple[int, int]]:
+def _unacknowledged_parts(cursor: Cursor, ranges: Iterable[tuple[int, int]]) -> list[tuple[int, int]]:
     """Leaves the first acknowledged ranges out of a skip, so that its undo does not repeat their messages."""
-    parts = []
-    for acked_first, acked_end in islice(acked_ranges(cursor), SCOPE_RANGES_MAX - 1):
-        parts.append((first, min(acked_first, end)))
-        first = max(first, acked_end)
-    return [part for part in (*parts, (first, end)) if part[0] < part[1]]
+    parts: list[tuple[int, int]] = []
+    for first, end in ranges:
+        while (first := cursor.next_unacked(first)) < end:
+            is_last = len(parts) >= SCOPE_RANGES_MAX - 1
+            last = end if is_last else min(end, next(cursor.acked.iter_equal_or_larger(first), end))
+            parts.append((first, last))
+            first = last
+    return parts
 
 
 def _needs_end(request: pb.SkipMessagesRequest, end: int) -> bool:

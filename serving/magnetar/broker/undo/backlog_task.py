@@ -232,7 +232,10 @@ class SubscriptionRestore:
             async for payload in shard.readable_entries(lost.copy()):
                 lost -= change.unaffected(payload)
                 await asyncio.sleep(0)
-        if change is not None or not self._scope.has_whole(shard.shard_id):
+            return lost
+        if not self._scope.has_whole(shard.shard_id):
+            if lost:
+                add_notice(self._report, "the copy also has any skipped messages that a consumer had already received")
             return lost
         if not backlog.has_restarted(then, later.table.cursors.get(self._name)):
             return self._with_repeats(lost, "that it has consumed since that time")
