@@ -21,6 +21,7 @@ ORDER = rb"""{"id": 9007199254740993, "total": 10.50, "paid": true, "note": null
         "total>=10.5 total < 11 id>9007199254740992 zip>1000",
         "user.name>=Ann items.sku!=z note!=1",
         '"zip": "01067"',
+        '"zip": "01067", "total": 10.5,',
     ],
 )
 def test_these_conditions_match(text: str) -> None:
@@ -71,6 +72,9 @@ def test_a_payload_that_is_not_json_is_unknown(payload: bytes) -> None:
         "a=1 OR b=2",
         "a= b=2",
         "a=x*",
+        "a>=",
+        "a < ",
+        "items[0].sku=x",
     ],
 )
 def test_a_malformed_condition_is_refused(text: str) -> None:

@@ -27,9 +27,10 @@ _ORDERS: Mapping[str, Callable[[Any, Any], bool]] = {
 _NUMBER = re.compile(r"[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d{1,6})?", re.ASCII)
 _CONDITION = re.compile(
     r"""
-    (?P<name>"[^"]+"|[^\s"'=<>!~*()]+)
-    \s* (?P<operator>[<>!]?=|[<>]|(?<="):) \s*
-    (?P<value>"[^"]*"|(?![~'])[^\s"=<>,*]+|$)
+    (?P<name>"[^"]+"|[^\s"'=<>!~*()\[\]]+)
+    \s* (?P<operator>[<>!]?=|[<>]|(?<=")(?P<colon>:)) \s*
+    (?P<value>"[^"]*"|(?![~'])[^\s"=<>,*]+|(?<![<>])(?<![<>]=)$)
+    (?(colon),?)
     (?:\s+|$)
     """,
     re.VERBOSE,
@@ -54,7 +55,7 @@ type Conditions = Sequence[Condition]
 
 
 def parse_conditions(text: str) -> Conditions:
-    """Parses conditions that are separated by spaces. `"name": value` stands for `=`. Raises ValueError."""
+    """Parses conditions that are separated by spaces. `"name": value,` stands for `=`. Raises ValueError."""
     equal: dict[str, list[str]] = {}
     others, rest = [], text.strip()
     while rest:
