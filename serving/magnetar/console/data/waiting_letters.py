@@ -47,11 +47,19 @@ def default_topic(topic: str, subscription: str) -> str | None:
     return None
 
 
-def named_topics(topic: str, dead_topics: Iterable[str]) -> list[str]:
+def named_topics(topic: str, subscription: str, dead_topics: Iterable[str]) -> list[str]:
     """Returns the dead letter topics that consumers have named themselves, those with the most similar name first."""
-    namespace = topic.rpartition("/")[0] + "/"
-    named = (one for one in dead_topics if not (one.endswith(".dead") and one.rpartition("/")[2].count(".") > 1))
-    return sorted(named, key=lambda one: (not one.startswith(topic), not one.startswith(namespace)))[:NAMED_TOPICS_MAX]
+    namespace, _, name = topic.rpartition("/")
+
+    def is_named(other: str) -> bool:
+        own = other.rpartition("/")[2]
+        return not own.endswith(".dead") or own.count(".") < 2 or own.removesuffix(".dead") in (name, subscription)
+
+    def distance(other: str) -> tuple[bool, bool, bool, int]:
+        space, _, own = other.rpartition("/")
+        return name not in own, subscription not in own, space != namespace, len(own)
+
+    return sorted(filter(is_named, dead_topics), key=distance)
 
 
 async def waiting_letters(client: Client, dead_topic: str, *, reads: bool) -> WaitingLetters:

@@ -20,7 +20,13 @@ from magnetar.client import (
 from magnetar.console.data.history import BUSIEST, FINE, Resolution, TrafficHistory
 from magnetar.console.data.history_clock import now_s
 from magnetar.console.data.query_cache import ClusterAccess, Seen
-from magnetar.console.data.waiting_letters import WaitingLetters, default_topic, named_topics, waiting_letters
+from magnetar.console.data.waiting_letters import (
+    NAMED_TOPICS_MAX,
+    WaitingLetters,
+    default_topic,
+    named_topics,
+    waiting_letters,
+)
 from magnetar.console.http.permissions import Permissions
 from magnetar.console.routes.request import PageOf, number_in, paging_of, topic_of
 from magnetar.console.views.access import access_page, has_permission
@@ -212,21 +218,20 @@ class LivePages:
             return with_dead_letters(page, None, [await self._letters(topic)], self._permissions)
         if described.value.type == "stream":
             return page
-        letters = await asyncio.gather(*map(self._letters, await self._dead_letter_topics(topic, name)))
-        return with_dead_letters(page, (topic, name), letters, self._permissions)
+        default, named = default_topic(topic, name), await self._named_dead_letter_topics(topic, name)
+        letters = await asyncio.gather(*(self._letters(one) for one in (default, *named[:NAMED_TOPICS_MAX]) if one))
+        unsearched = len(named[NAMED_TOPICS_MAX:])
+        return with_dead_letters(page, (topic, name), letters, self._permissions, unsearched_topics=unsearched)
 
-    async def _dead_letter_topics(self, topic: str, subscription: str) -> list[str]:
+    async def _named_dead_letter_topics(self, topic: str, subscription: str) -> list[str]:
         """Consumers choose the topic, so a topic with another name than the default is found only by its letters."""
-        topics = [default] if (default := default_topic(topic, subscription)) else []
-        if self._permissions.messages:
-            found = await self._scans.scan(
-                "dead letter topics",
-                lambda admin: admin.subscriptions.search(REDRIVE, count=DEAD_LETTER_TOPICS),
-                LISTS_S,
-            )
-            matches = found.value.matches if found.value else ()
-            topics += named_topics(topic, (one.topic for one in matches if one.subscription == REDRIVE))
-        return topics
+        if not self._permissions.messages:
+            return []
+        found = await self._scans.scan(
+            "dead letter topics", lambda admin: admin.subscriptions.search(REDRIVE, count=DEAD_LETTER_TOPICS), LISTS_S
+        )
+        matches = found.value.matches if found.value else ()
+        return named_topics(topic, subscription, (one.topic for one in matches if one.subscription == REDRIVE))
 
     async def _letters(self, dead_topic: str) -> Seen[WaitingLetters]:
         ask = partial(waiting_letters, self._own.client, dead_topic, reads=self._permissions.messages)

@@ -35,10 +35,15 @@ IDS_MAX = 100
 
 
 def with_dead_letters(
-    page: Page, origin: tuple[str, str] | None, responses: Sequence[Seen[WaitingLetters]], permissions: Permissions
+    page: Page,
+    origin: tuple[str, str] | None,
+    responses: Sequence[Seen[WaitingLetters]],
+    permissions: Permissions,
+    *,
+    unsearched_topics: int = 0,
 ) -> Page:
     """Shows the letters that failed in `origin`, which is a topic and a subscription, or all letters if it is None."""
-    total, is_complete, sections = 0, True, []
+    total, is_complete, sections, unread = 0, True, [], []
     for found in (one.value for one in responses if one.value is not None):
         own = [one for one in found.oldest if origin in (None, (one.topic, one.subscription))]
         is_shared = len(own) < len(found.oldest)
@@ -46,11 +51,16 @@ def with_dead_letters(
             sections.append(_section(found, own, permissions, is_shared=is_shared))
             total += count
             is_complete &= found.is_counted and (not is_shared or len(found.oldest) == found.count)
+        elif len(found.oldest) < found.count:
+            unread.append(f"the newest {number_of(found.count - len(found.oldest), 'letter')} in {short(found.topic)}")
+    if unsearched_topics:
+        unread.append(number_of(unsearched_topics, "other dead letter topic"))
+    unknown = [remark("", f"Not searched for dead letters: {', '.join(unread)}.")] if unread and not total else []
     figures = [figure(at_least(f"{total:,}", is_complete=is_complete), "dead letters")] if total and origin else []
     problems = missing(one for one in responses if not one.is_refused and not one.is_outage)
     return replace(
         page,
-        remarks=[*page.remarks, *problems],
+        remarks=[*page.remarks, *problems, *unknown],
         urgent=[*page.urgent, *sections],
         figures=[*page.figures, *figures],
     )
