@@ -86,6 +86,8 @@ def test_the_open_page_of_a_deleted_topic_offers_only_to_restore_it(client, page
     page.get_by_role("link", name="Undo the deletion").wait_for()
     assert page.locator("main a").all_inner_texts() == ["Undo the deletion", "All topics"]
     assert "create" not in page.locator("main").inner_text()
+    page.goto(path_of("doomed") + "/messages")
+    assert "the Undo page can restore it" in page.locator("li.bad").inner_text()
 
 
 def test_the_delivery_status_shows_no_backticks(client, page):

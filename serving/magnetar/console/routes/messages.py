@@ -21,6 +21,7 @@ from magnetar.client import (
     MessageLocation,
     NotAuthorized,
     SchemaMismatch,
+    TopicNotFound,
 )
 from magnetar.client._tooling.admin import dead_letter_origin
 from magnetar.console.data.conditions import parse_conditions
@@ -212,4 +213,6 @@ def _failed_download(error: Exception) -> Response:
 def _problem(error: Exception) -> Remark:
     if isinstance(error, TooBusy):
         return remark("warn", _BUSY)
+    if isinstance(error, TopicNotFound):
+        return remark("bad", "The topic does not exist. If it was deleted recently, the Undo page can restore it")
     return remark("bad", _SILENT if isinstance(error, TimeoutError) else readable(error))
