@@ -85,11 +85,11 @@ from magnetar.client._core.epochs import take_next_epoch
 from magnetar.client._core.lifetime import Lifetime
 from magnetar.client._core.names import checked_filter, checked_name, checked_namespace, full_topic
 from magnetar.client._core.text_forms import Duration, seconds_of
-from magnetar.client._core.throttles import AUTO, BOOKIE_THROTTLE_DEFAULT, Throttle, check_lifted, rate_of
+from magnetar.client._core.throttles import AUTO, BOOKIE_THROTTLE_DEFAULT, Throttle, rate_of
 from magnetar.client._schema.registry import Schemas
 from magnetar.client._transport.admin_calls import AdminCalls
 from magnetar.client._transport.bootstrap import Brokers
-from magnetar.client.errors import InvalidArgument, MagnetarError, OperationRefused
+from magnetar.client.errors import InvalidArgument, OperationRefused
 from magnetar.client.message import from_microseconds, readable_key, to_microseconds
 from magnetar.client.message_id import MessageId
 from magnetar.client.positions import LATEST, Position, SubscriptionType, parsed_id, shard_of, start_position
@@ -934,7 +934,7 @@ class BookieServers(AdminCalls):
 
         Raises:
             OperationRefused: The rack has no bookie, or the other racks have too few bookies or too little space.
-            InvalidArgument: The rack has more than 32 bookies, or the broker is older than 0.6.0.
+            InvalidArgument: The rack has more than 32 bookies.
         """
         found = await self.in_rack(rack)
         request = repair_pb2.DrainBookieRequest(bookie_ids=[one.id for one in found], dry_run=dry_run)
@@ -1096,9 +1096,6 @@ class Cluster(PolicyCalls):
                 that the restored metadata does not list.
             keep_deleted: How long all bookies keep deleted data, which a restore from a metadata backup may need.
             dry_run: If true, nothing is changed.
-
-        Raises:
-            MagnetarError: The broker is too old to support `forget_unknown`, `keep_deleted` or "auto".
         """
         request = repair_pb2.ConfigureRepairRequest(
             delay_s=delay,
@@ -1112,11 +1109,6 @@ class Cluster(PolicyCalls):
         if keep_deleted is not None:
             request.keep_deleted_s = math.ceil(_period("keep_deleted", keep_deleted))
         response = await self._call("ConfigureRepair", request, repair_pb2.ConfigureRepairResponse)
-        if request.keep_deleted_s and not response.settings.keep_deleted_s:
-            raise MagnetarError("the broker is too old to support keep_deleted: upgrade all brokers first")
-        if forget_unknown and not response.forgets_unknown:
-            raise MagnetarError("the broker is too old to support forget_unknown: upgrade all brokers first")
-        check_lifted(throttle, response.settings.adaptive)
         return repair_status(response)
 
     async def undo_window(

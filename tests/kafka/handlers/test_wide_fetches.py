@@ -161,9 +161,8 @@ async def test_full_responses_starve_no_partition_of_a_session(raw, publish):
     assert sorted(served) == list(range(COUNT))
 
 
-async def test_a_session_remembers_the_leader_epoch(raw, broker, monkeypatch):
+async def test_a_session_remembers_the_leader_epoch(raw, broker):
     """KAFKA-9338: only the first request of a session had its epoch checked."""
-    monkeypatch.setattr("magnetar.kafka.partitions.epochs.has_epochs", lambda _: True)
     consumer = Consumer(raw, uses_session=True)
     consumer.fields["current_leader_epoch"] = 99
     for _ in range(2):

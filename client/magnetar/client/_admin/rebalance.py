@@ -26,7 +26,7 @@ from magnetar.client._admin.rebalance_results import BrokerBalance as BrokerBala
 from magnetar.client._admin.rebalance_results import BrokerTraffic as BrokerTraffic
 from magnetar.client._admin.rebalance_results import RebalanceMove as RebalanceMove
 from magnetar.client._core.names import full_topic
-from magnetar.client._core.throttles import AUTO, BOOKIE_THROTTLE_DEFAULT, Throttle, check_lifted, rate_of
+from magnetar.client._core.throttles import AUTO, BOOKIE_THROTTLE_DEFAULT, Throttle, rate_of
 from magnetar.client.errors import InvalidArgument, LedgerNotFound
 from magnetar.v1 import metadata_pb2, rebalance_pb2
 
@@ -96,9 +96,7 @@ class Rebalance(LedgerVerifier):
         if enabled is not None:
             request.enabled = enabled
         call = self._ask if (enabled, throttle, delay) == (None, None, None) else self._call
-        found = balancing_of(await call("ConfigureBalancing", request, rebalance_pb2.ConfigureBalancingResponse))
-        check_lifted(throttle, found.adaptive)
-        return found
+        return balancing_of(await call("ConfigureBalancing", request, rebalance_pb2.ConfigureBalancingResponse))
 
     async def apply(
         self, plan: RebalancePlan, *, throttle: Throttle | None = None, dry_run: bool = False
@@ -266,7 +264,6 @@ class Rebalance(LedgerVerifier):
             dry_run=dry_run,
         )
         response = await self._call("ChangeRebalance", request, rebalance_pb2.ChangeRebalanceResponse)
-        check_lifted(throttle, response.operation.adaptive or dry_run)
         return operation_of(response.operation)
 
 

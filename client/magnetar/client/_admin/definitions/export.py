@@ -25,7 +25,7 @@ from magnetar.client._admin.definitions.limits import written_limits
 from magnetar.client._admin.definitions.planner import DEAD_LETTER_POLICY, held_grants
 from magnetar.client._admin.definitions.steps import effective, own_values
 from magnetar.client._admin.results import KAFKA_GROUP, SubscriptionSummary
-from magnetar.client.errors import MagnetarError, NotAuthorized, TopicNotFound
+from magnetar.client.errors import NotAuthorized, TopicNotFound
 from magnetar.runtime.policies import Values
 from magnetar.wire.names import REDRIVE
 
@@ -67,12 +67,10 @@ async def export(
 
 
 async def _may_view(admin: AdminApi) -> bool:
-    """Returns False if the caller lacks the permission `view`, or if the broker is too old to show policies with it."""
+    """Returns False if the caller lacks the permission `view`."""
     try:
         await _own_policy(admin, CLUSTER, "", as_viewer=True)
-    except MagnetarError as error:
-        if type(error) not in (NotAuthorized, MagnetarError):  # An unknown call has no error class of its own.
-            raise
+    except NotAuthorized:
         return False
     return True
 
