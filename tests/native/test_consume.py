@@ -727,7 +727,7 @@ class Handle:
 @pytest.mark.slow
 async def test_of_thousands_of_handles_a_few_look_at_their_shards_when_a_client_has_taken_something() -> None:
     unused: Any = SimpleNamespace(metrics=None)
-    session = ConsumeSession(unused, unused)
+    session = ConsumeSession(unused, unused, unused)
     handles = [Handle(session, number) for number in range(1000)]
     session.outbox._marks.add(BUFFER_BYTES_MAX)
     session._capacity_changed(False)
