@@ -14,7 +14,7 @@ from magnetar.roles import broker
 
 def own(number: int) -> None: ...
 
-broker.run_broker = lambda *_: print(bool(own.__annotations__), bool(broker.kafka_server.__annotations__))
+broker.run_broker = lambda *_: print(bool(own.__annotations__), bool(broker.kafka_server.__annotate__))
 sys.exit(run_command_line(["broker", "--set", "id=one"]))
 """
 

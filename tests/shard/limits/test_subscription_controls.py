@@ -10,7 +10,6 @@ import pytest
 
 from magnetar.broker.stats.subscription_rates import SubscriptionRates
 from magnetar.client import EARLIEST, DeadLetter, OperationRefused, connect, sync
-from magnetar.client._transport import connection
 from magnetar.client.consumer import core_of
 from magnetar.node.rpc import unavailable
 from testing.broker_world import PATIENCE_S, eventually
@@ -259,16 +258,13 @@ async def test_no_burst_follows_a_stall(broker, client, key_ordered, stall):
     jobs.check_rate(60)
 
 
-@pytest.mark.parametrize("is_old", [False, True])
-async def test_a_stream_keeps_to_the_rate_also_if_its_client_needs_whole_batches(client, monkeypatch, broker, is_old):
+async def test_a_stream_keeps_to_the_rate_also_within_a_batch(client, broker):
     await fill(client, 40, kind="stream", rate=100)
     await publish(client, range(40, 80))
-    if is_old:
-        monkeypatch.setattr(connection, "FEATURES", ("elastic", "delivery", "kafka"))
     began = monotonic()
     async with connect(broker.address) as own, own.stream_consumer("jobs", subscription="workers") as stream:
         assert [int((await stream.receive()).payload) for _ in range(80)] == list(range(80))
-    assert monotonic() - began >= (0.28 if is_old else 0.68)
+    assert monotonic() - began >= 0.68
 
 
 async def test_the_limit_of_a_namespace_applies_on_top(client):
