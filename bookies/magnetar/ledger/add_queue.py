@@ -6,7 +6,7 @@ ledgers therefore needs one future per bookie instead of one per add. The queue 
 1. A bookie receives the adds in the order in which they were queued.
 2. Each add gets its own result, so one fenced or rejected ledger does not affect the others in its call.
 3. Bookies are independent of each other. The queue holds nothing back and never waits for a response. It reports its
-   calls and their results to `lanes`, where logs wait before they pass an entry to a writer.
+   calls and their results to `bookie_sets`, where logs wait before they pass an entry to a writer.
 4. A silent bookie with a full backlog gets no further call, whose adds fail as BUSY. Late responses are dropped, so the
    probes of many writers would keep a slow bookie looking silent for as long as a flood lasts.
 
@@ -20,7 +20,7 @@ from functools import partial
 from magnetar.ledger.driver import NO_ADD_RESPONSE, log, response_of
 from magnetar.ledger.metrics import PlainCounter
 from magnetar.ledger.pacing.backlog import FLOOR_BYTES, Backlog, Call
-from magnetar.ledger.pacing.lanes import Lanes
+from magnetar.ledger.pacing.bookie_sets import BookieSets
 from magnetar.ledger.transport.bookie_rpc import (
     AddGroup,
     AddResult,
@@ -63,7 +63,7 @@ class AddQueue:
     """Collects adds by bookie. It must be created and used on one running event loop."""
 
     def __init__(self, bookies: Bookies, frames: PlainCounter | None = None, timeout_s: float = CALL_TIMEOUT_S) -> None:
-        self.lanes = Lanes(timeout_s)
+        self.bookie_sets = BookieSets(timeout_s)
         self._timeout_s = timeout_s
         self._review: asyncio.TimerHandle | None = None
         self._frames = frames
@@ -136,11 +136,11 @@ class AddQueue:
                 log.exception("flushing a ledger's entries failed")
         batches, self._batches, self._flushes, self._newest = self._batches, [], [], {}
         self._is_due = False
-        self.lanes.flushed()
+        self.bookie_sets.flushed()
         if self._frames is not None:
             self._frames.value += len(batches)
         for batch in batches:
-            rpc, backlog = self._bookies.rpc(batch.bookie), self.lanes.backlogs[batch.bookie]
+            rpc, backlog = self._bookies.rpc(batch.bookie), self.bookie_sets.backlogs[batch.bookie]
             if backlog.sent_bytes >= FLOOR_BYTES and backlog.is_silent(self._timeout_s, now):
                 for listener, sequence in zip(batch.listeners, batch.sequences, strict=True):
                     self._loop.call_soon(listener, sequence, _SILENT, now)
@@ -179,15 +179,15 @@ class AddQueue:
             backlog.stored(call, now)
         else:
             backlog.failed(call)
-        if self.lanes.crowded:
-            self.lanes.take_turns(now)
+        if self.bookie_sets.crowded:
+            self.bookie_sets.take_turns(now)
 
     def review_later(self) -> None:
-        """Must be called when a log begins to wait in its lane."""
-        if self._review is None and self.lanes.crowded:
-            self._review = self._loop.call_later(REVIEW_S, self._review_lanes)
+        """Must be called when a log begins to wait in its bookie set."""
+        if self._review is None and self.bookie_sets.crowded:
+            self._review = self._loop.call_later(REVIEW_S, self._review_bookie_sets)
 
-    def _review_lanes(self) -> None:
+    def _review_bookie_sets(self) -> None:
         self._review = None
         self.review_later()
-        self.lanes.take_turns(self._loop.time())
+        self.bookie_sets.take_turns(self._loop.time())

@@ -22,7 +22,7 @@ from magnetar.ledger.ensembles.current_task import CurrentEnsemblesTask, key_of
 from magnetar.ledger.errors import LedgerLost, LostReason, WriterClosed
 from magnetar.ledger.fragments import Unreplicated
 from magnetar.ledger.metrics import LedgerMetrics
-from magnetar.ledger.pacing.lanes import Flow, Lane
+from magnetar.ledger.pacing.bookie_sets import BookieSet, Flow
 from magnetar.ledger.placement.ensemble import Randomness
 from magnetar.ledger.second_host import FailedUntil
 from magnetar.ledger.transport.bookie_rpc import AddResult, Bookies, EntryOutcome, LacQuery, LacResult
@@ -161,37 +161,41 @@ class WriterTask:
         return self._core.second_host_lacks_entries
 
     @property
-    def lane(self) -> Lane:
-        """The lane of the ledger's current bookies."""
-        return (self._flow or self._join_lane()).lane
+    def bookie_set(self) -> BookieSet:
+        """The bookie set of the ledger's current bookies."""
+        return (self._flow or self._join_bookie_set()).bookie_set
 
     # Methods called by the owner.
 
     def room(self, first_bytes: int, queued_bytes: int, resume: Callable[[], None]) -> int:
         """Returns the bytes that the next entry may have, or 0 if the owner must wait until `resume` is called.
 
-        See `Lanes.room`.
+        See `BookieSets.room`.
         """
-        flow, lanes = self._flow or self._join_lane(), self._queue.lanes
-        if room_bytes := lanes.prompt_room(flow):
+        flow, bookie_sets = self._flow or self._join_bookie_set(), self._queue.bookie_sets
+        if room_bytes := bookie_sets.prompt_room(flow):
             return room_bytes
         flow.resume = resume
-        room_bytes = lanes.room(flow, first_bytes, queued_bytes, not self._core.in_flight_bytes, self._loop.time())
+        room_bytes = bookie_sets.room(
+            flow, first_bytes, queued_bytes, not self._core.in_flight_bytes, self._loop.time()
+        )
         self._queue.review_later()
         return room_bytes
 
-    def _join_lane(self) -> Flow:
+    def _join_bookie_set(self) -> Flow:
         quorum, slots = self._core.quorum, self.record.fragments[-1].bookies
         bookies = [bookie for bookie in slots if bookie != VACANT]
         spares = max(0, quorum.write_quorum - quorum.ack_quorum - (len(slots) - len(bookies)))
-        self._flow = Flow(self._queue.lanes.lane(bookies, spares, self._awaited.intersection(bookies)), do_nothing)
+        self._flow = Flow(
+            self._queue.bookie_sets.bookie_set(bookies, spares, self._awaited.intersection(bookies)), do_nothing
+        )
         return self._flow
 
-    def _leave_lane(self) -> None:
+    def _leave_bookie_set(self) -> None:
         """Lets a waiting owner ask again."""
         if (flow := self._flow) is not None:
-            if flow in flow.lane.waiting:
-                flow.lane.waiting.discard(flow)
+            if flow in flow.bookie_set.waiting:
+                flow.bookie_set.waiting.discard(flow)
                 self._loop.call_soon(flow.resume)
             self._flow = None
 
@@ -214,7 +218,7 @@ class WriterTask:
         if self._is_live:
             self._ensembles.written[self._key] += len(payload)
         if self._flow is not None:
-            self._queue.lanes.accepted(self._flow.lane, len(payload))
+            self._queue.bookie_sets.accepted(self._flow.bookie_set, len(payload))
         if not self._flush_due:
             self._flush_due = True
             self._queue.before_sending(self._flush)
@@ -354,7 +358,7 @@ class WriterTask:
             self._drive(self._core.lose(LostReason.FAILED, f"committing an ensemble change failed: {error!r}"))
         else:
             self._drive(self._core.committed(outcome, self._loop.time()))
-            self._leave_lane()
+            self._leave_bookie_set()
 
     # Effects.
 
@@ -379,7 +383,7 @@ class WriterTask:
                 self._change = self._loop.create_task(self._commit(effect), name=f"ensemble of ledger {self.ledger_id}")
             case Awaits(bookies):
                 self._awaited = bookies
-                self._leave_lane()
+                self._leave_bookie_set()
             case RollNeeded(reason):
                 log.info("ledger is full: rolling over to a new ledger", ledger=self.ledger_id, reason=reason)
                 if self._on_wants_roll is not None:
@@ -413,7 +417,7 @@ class WriterTask:
         # The callbacks refer to this writer, and a server collects such cycles only once in several hours.
         self._listener = self._on_confirmed = self._on_lost = do_nothing
         self._alarm.close()
-        self._leave_lane()
+        self._leave_bookie_set()
         self._forget_bookies()
         self._ensembles.ended(self)
         waiters, self._waiters = self._waiters, []

@@ -1,15 +1,15 @@
 """Decides when a batch may be appended to its shard, for every protocol.
 
-A batch that is appended waits in the broker's memory until its bookies have room (`ledger/pacing/lanes.py`). These
-rules keep that wait short, and make everything else wait in the connections of those who send too much.
+A batch that is appended waits in the broker's memory until its bookies have room (`ledger/pacing/bookie_sets.py`).
+These rules keep that wait short, and make everything else wait in the connections of those who send too much.
 
 1. The bytes that are not yet stored are limited for the broker and for each shard.
-2. They are also limited for each lane, which is a set of bookies, to LANE_FACTOR times what those may have in flight.
-   Slow or hanging bookies thus leave the broker's memory to the others. Batches are counted by lane only while the
-   broker as a whole has more than that, so a lane has at most twice its limit. If its batches are *stuck*
+2. They are also limited for each set of bookies, to SET_FACTOR times what those may have in flight.
+   Slow or hanging bookies thus leave the broker's memory to the others. Batches are counted by set only while the
+   broker as a whole has more than that, so a bookie set has at most twice its limit. If its batches are *stuck*
    although the bookies have room, it may use half of the broker's limit. Otherwise a shard that cannot write would
-   block its lane, and the shards of a hanging bookie would notice that one after another.
-3. The batches of a lane wait in a fair queue, in which each shard is a sender. Lanes alternate.
+   block its bookie set, and the shards of a hanging bookie would notice that one after another.
+3. The batches of a bookie set wait in a fair queue, in which each shard is a sender. Bookie sets alternate.
 4. A batch for an idle shard that would be first in its queue does not wait. Such batches share EXPRESS_BYTES beyond
    the broker's limit, and each may take half of what is left.
 5. While several tenants publish, a batch then waits for its tenant's share (`shard/limits/fair_share.py`).
@@ -24,16 +24,16 @@ from contextlib import suppress
 
 from magnetar.broker_api.turns import REPORT_S, Turn, Turns
 from magnetar.ledger.pacing.backlog import FLOOR_BYTES
+from magnetar.ledger.pacing.bookie_sets import BookieSet
 from magnetar.ledger.pacing.fair_queue import ITEM_COST_BYTES, FairQueue
-from magnetar.ledger.pacing.lanes import Lane
 from magnetar.rpc.message_sizes import LARGE_BATCH_BYTES
 from magnetar.shard.limits.accounts import Throttle
 from magnetar.shard.limits.fair_share import FairShares, TenantShare
 from magnetar.shard.producers.budget import ByteBudget
 from magnetar.shard.shard import ServedShard
 
-LANE_FACTOR = 2
-LANE_BYTES_MIN = LANE_FACTOR * FLOOR_BYTES
+SET_FACTOR = 2
+SET_BYTES_MIN = SET_FACTOR * FLOOR_BYTES
 EXPRESS_BYTES = 2 << 20
 UNSHARED_BYTES_MAX = 16 << 10
 """A batch of rule 4 up to this size does not wait for its tenant's share either."""
@@ -70,10 +70,10 @@ FREE = Permit()
 
 
 class _Queue:
-    """The admission of one lane's batches. `lane` is None for the shards that have no open ledger."""
+    """The admission of one bookie set's batches. `bookie_set` is None for the shards that have no open ledger."""
 
-    def __init__(self, lane: Lane | None) -> None:
-        self.lane = lane
+    def __init__(self, bookie_set: BookieSet | None) -> None:
+        self.bookie_set = bookie_set
         self.waiting: FairQueue[_CountedPermit] = FairQueue()
         self.counted_bytes = 0
         self.has_advanced = self.is_stuck = False
@@ -140,7 +140,7 @@ class Admission:
         self._loop = asyncio.get_running_loop()
         self._budget = budget
         self._share_of = FairShares().publishing
-        self._queues: dict[Lane | None, _Queue] = {}
+        self._queues: dict[BookieSet | None, _Queue] = {}
         self._express_bytes = self._reserved_bytes = 0
         self._report: asyncio.TimerHandle | None = None
 
@@ -151,9 +151,11 @@ class Admission:
             return None
         if share is None and not self.waiting:
             used_bytes = self._budget.used_bytes + self._reserved_bytes
-            if used_bytes < LANE_BYTES_MIN or used_bytes < min(self._budget.limit_bytes, _limit_bytes(shard.log.lane)):
+            if used_bytes < SET_BYTES_MIN or used_bytes < min(
+                self._budget.limit_bytes, _limit_bytes(shard.log.bookie_set)
+            ):
                 return FREE
-        permit = _CountedPermit(self, shard, size_bytes, self._queue_of(shard.log.lane))
+        permit = _CountedPermit(self, shard, size_bytes, self._queue_of(shard.log.bookie_set))
         permit.share, is_shared_out = share, share is not None and share.is_full
         if not is_shared_out and not permit.queue.waiting and self._has_room(permit.queue):
             permit.is_granted = True
@@ -164,11 +166,11 @@ class Admission:
     def check_memory(self, shard: ServedShard, size_bytes: int) -> Permit | None:
         """Like `check` with rule 1 alone, for the batches that a client sent before it was told to ask first.
 
-        Such batches leave a quarter of the broker's limit to other lanes.
+        Such batches leave a quarter of the broker's limit to other bookie sets.
         """
         if shard.pending.exhausted or 4 * self._budget.used_bytes >= 3 * self._budget.limit_bytes:
             return None
-        permit = _CountedPermit(self, shard, size_bytes, self._queue_of(shard.log.lane))
+        permit = _CountedPermit(self, shard, size_bytes, self._queue_of(shard.log.bookie_set))
         permit.is_granted = True
         permit.queue.waiting.charge(shard, size_bytes, self._loop.time())
         return permit
@@ -187,7 +189,7 @@ class Admission:
 
         Args:
             sender: The principal and the rate limits of a batch that needs a turn because it is large.
-            queued_s_max: A limit on the wait in the lane's queue alone.
+            queued_s_max: A limit on the wait in the bookie set's queue alone.
         """
         granted = asyncio.Event()
         permit: Permit = self._enqueue(shard, 0 if sender else size_bytes, granted.set, _nothing)
@@ -236,7 +238,7 @@ class Admission:
         *,
         is_announced: bool = False,
     ) -> _CountedPermit:
-        permit = _CountedPermit(self, shard, size_bytes, self._queue_of(shard.log.lane))
+        permit = _CountedPermit(self, shard, size_bytes, self._queue_of(shard.log.bookie_set))
 
         def granted() -> None:
             if is_announced:
@@ -253,15 +255,15 @@ class Admission:
         self.delayed += not permit.is_granted
         return permit
 
-    def _queue_of(self, lane: Lane | None) -> _Queue:
-        if (queue := self._queues.get(lane)) is None:
-            queue = self._queues[lane] = _Queue(lane)
+    def _queue_of(self, bookie_set: BookieSet | None) -> _Queue:
+        if (queue := self._queues.get(bookie_set)) is None:
+            queue = self._queues[bookie_set] = _Queue(bookie_set)
             self._report_later()
         return queue
 
     def _has_room(self, queue: _Queue) -> bool:
         budget, used_bytes = self._budget, self._budget.used_bytes + self._reserved_bytes
-        limit_bytes = max(_limit_bytes(queue.lane), budget.limit_bytes // 2 if queue.is_stuck else 0)
+        limit_bytes = max(_limit_bytes(queue.bookie_set), budget.limit_bytes // 2 if queue.is_stuck else 0)
         return used_bytes < budget.limit_bytes and min(queue.counted_bytes, used_bytes) < limit_bytes
 
     def _try_express(self, permit: _CountedPermit) -> bool:
@@ -275,7 +277,7 @@ class Admission:
     def _grant(self) -> None:
         while self.waiting and (permit := self._next()) is not None:
             queue = permit.queue
-            self._queues[queue.lane] = self._queues.pop(queue.lane)
+            self._queues[queue.bookie_set] = self._queues.pop(queue.bookie_set)
             queue.waiting.serve(permit, self._loop.time())
             queue.has_advanced = True
             self.waiting -= 1
@@ -327,23 +329,27 @@ class Admission:
 
     def _review(self) -> None:
         """Follows rule 7, moves the batches of shards that have changed their bookies, and forgets unused queues."""
-        for lane, queue in list(self._queues.items()):
+        for bookie_set, queue in list(self._queues.items()):
             for permit in list(queue.waiting):
                 if queue.has_advanced:
                     permit.has_advanced = True
                     permit.on_waiting()
-                if (current := permit.shard.log.lane) is not lane:
+                if (current := permit.shard.log.bookie_set) is not bookie_set:
                     queue.waiting.discard(permit)
                     permit.queue = self._queue_of(current)
                     permit.queue.waiting.add(permit, permit.shard, permit.size_bytes, self._loop.time())
-            is_unused = lane is not None and not lane.waiting and lane.room_bytes(self._loop.time()) > 0
+            is_unused = (
+                bookie_set is not None and not bookie_set.waiting and bookie_set.room_bytes(self._loop.time()) > 0
+            )
             queue.is_stuck = is_unused and (queue.is_stuck or (bool(queue.waiting) and not queue.has_advanced))
             queue.has_advanced = False
-        self._queues = {lane: queue for lane, queue in self._queues.items() if queue.waiting or queue.counted_bytes}
+        self._queues = {
+            bookie_set: queue for bookie_set, queue in self._queues.items() if queue.waiting or queue.counted_bytes
+        }
         self._report = None
         self._report_later()
         self._grant()
 
 
-def _limit_bytes(lane: Lane | None) -> float:
-    return math.inf if lane is None else LANE_FACTOR * lane.bound_bytes
+def _limit_bytes(bookie_set: BookieSet | None) -> float:
+    return math.inf if bookie_set is None else SET_FACTOR * bookie_set.bound_bytes

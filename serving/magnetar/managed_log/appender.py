@@ -23,7 +23,7 @@ Rules:
    in the metadata.
 2. A ledger is closed only after the appender has permanently stopped writing to it.
 3. Batching needs no timer: while few entries are in flight, queued batches are sent immediately. Otherwise they wait
-   until they fill an entry. They also wait while the bookies have no room (`ledger/pacing/lanes.py`).
+   until they fill an entry. They also wait while the bookies have no room (`ledger/pacing/bookie_sets.py`).
 4. At most one task runs the transitions above, and only while one is in progress. An idle log has no task.
 """
 

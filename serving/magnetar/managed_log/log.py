@@ -20,7 +20,7 @@ from dataclasses import replace
 from functools import partial
 from types import MappingProxyType
 
-from magnetar.ledger.pacing.lanes import Lane
+from magnetar.ledger.pacing.bookie_sets import BookieSet
 from magnetar.ledger.placement.replication import Replication
 from magnetar.managed_log.appender import AppendedEntry, Appender, AppendEvents, PendingBatch, TaggedBatch, tags_among
 from magnetar.managed_log.closing import CLOSED
@@ -297,10 +297,10 @@ class ManagedLog:
         return segment if segment.messages else self._appender.confirmed_part(segment)
 
     @property
-    def lane(self) -> Lane | None:
-        """The lane in which batches wait for the bookies, or None if no ledger is open."""
+    def bookie_set(self) -> BookieSet | None:
+        """The bookie set in which batches wait for the bookies, or None if no ledger is open."""
         writer = self._appender.writer
-        return None if writer is None else writer.lane
+        return None if writer is None else writer.bookie_set
 
     def open_bytes_held(self) -> dict[str, int]:
         """Returns the approximate number of bytes of the open segment that each bookie stores."""

@@ -7,7 +7,7 @@ import pytest
 
 from magnetar.broker_api.admission import EXPRESS_BYTES, FREE, Admission
 from magnetar.broker_api.turns import Turn
-from magnetar.ledger.pacing.lanes import Lanes
+from magnetar.ledger.pacing.bookie_sets import BookieSets
 from magnetar.shard.producers.budget import ByteBudget
 
 MIB = 1 << 20
@@ -20,7 +20,7 @@ class Shard:
 
     def __init__(self, broker, bookie):
         self.broker, self.pending = broker, ByteBudget(6 * MIB)
-        self.log = SimpleNamespace(lane=broker.lanes.lane([bookie], 0))
+        self.log = SimpleNamespace(bookie_set=broker.bookie_sets.bookie_set([bookie], 0))
         self.notices = 0
 
     def request(self, size):
@@ -48,7 +48,7 @@ class Shard:
 @pytest.fixture
 async def broker():
     budget = ByteBudget(24 * MIB)
-    return SimpleNamespace(budget=budget, admission=Admission(budget), lanes=Lanes(5.0))
+    return SimpleNamespace(budget=budget, admission=Admission(budget), bookie_sets=BookieSets(5.0))
 
 
 def flood(broker, bookie, shards=50):
@@ -70,7 +70,7 @@ async def test_bookies_that_store_nothing_leave_the_memory_to_others(broker):
     flood(broker, "hanging")
     assert broker.budget.used_bytes <= 2 * MIB
     fast = Shard(broker, "fast")
-    fast.log.lane.backlogs[0].bound_bytes = 24 * MIB
+    fast.log.bookie_set.backlogs[0].bound_bytes = 24 * MIB
     assert all(fast.offer(MIB) for _ in range(6))
     assert not fast.offer(MIB)
 
@@ -110,7 +110,7 @@ async def test_senders_are_told_that_they_wait_only_while_their_queue_advances(b
     assert ([*moving][-1].notices, [*stopped][-1].notices) == (1, 0)
 
 
-async def test_shards_that_cannot_write_to_idle_bookies_do_not_block_their_lane(broker):
+async def test_shards_that_cannot_write_to_idle_bookies_do_not_block_their_bookie_set(broker):
     _, waiting = flood(broker, "a")
     broker.admission._review()
     assert 10 <= sum(one.is_granted for one in waiting.values()) <= 12
@@ -119,7 +119,7 @@ async def test_shards_that_cannot_write_to_idle_bookies_do_not_block_their_lane(
 async def test_a_waiting_batch_follows_its_shard_to_other_bookies(broker):
     _, waiting = flood(broker, "a")
     shard, permit = waiting.popitem()
-    shard.log.lane = broker.lanes.lane(["b"], 0)
+    shard.log.bookie_set = broker.bookie_sets.bookie_set(["b"], 0)
     broker.admission._review()
     assert permit.is_granted
 

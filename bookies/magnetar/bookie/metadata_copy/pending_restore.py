@@ -4,7 +4,7 @@ The bookies are stopped during a restore, so the command cannot know what the fi
 loss, it leaves the restore *pending*: the store has the file's records, but no instance id, and all servers wait.
 
 1. Each bookie that starts freezes its copy of the metadata, and describes it in the store.
-2. The bookie with the newest copy waits for the other bookies. After STRAGGLERS_S it goes on without them if they are
+2. The bookie with the newest copy waits for the other bookies. After STRAGGLERS_S it continues without them if they are
    fewer than an ack quorum, because one of the described copies then has every change that was relied on.
 3. If the file is at least as new as that copy, the bookie stores the instance id. Otherwise it replaces the records
    with an exact rebuild from its own copy (`rebuilding.py`).

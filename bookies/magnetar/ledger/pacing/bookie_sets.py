@@ -1,16 +1,16 @@
 """Decides when a log may pass its next entry to its ledger's writer, so that queues form in the broker.
 
 A bookie stores adds in their order of arrival, and an add's timeout runs while it waits there. Only a short queue
-(`backlog.py`) is therefore allowed at a bookie. The logs that write to the same bookies form a *lane*, in which they
-wait for room and take turns (`fair_queue.py`).
+(`backlog.py`) is therefore allowed at a bookie. The logs that write to the same set of bookies wait together for
+room, and take turns (`fair_queue.py`).
 
 1. An entry may go while enough of its bookies have room to confirm it, including those that it needs for a second
    host. Any room is enough for one entry.
-2. A bookie that the ack quorum does not need may fall behind by LAG_FACTOR times its bound. Then the lane waits for it,
+2. A bookie that the ack quorum does not need may fall behind by LAG_FACTOR times its bound. Then the logs wait for it,
    unless it is silent or less than half as fast as the others. Such a bookie fails, and its writers replace it.
 3. If the ack quorum needs a silent bookie, entries go one at a time regardless. Each writer must send something to
    notice the failure.
-4. A small entry that would be first in its lane does not wait for room, up to EXPRESS_BYTES between two turns.
+4. A small entry that would be first in its bookie set does not wait for room, up to EXPRESS_BYTES between two turns.
 5. Writers that do not ask, such as those of cursors, never wait. Their adds count against the room.
 
 Pure: the current time, in seconds, is passed as the argument `now`.
@@ -29,21 +29,21 @@ TURN_BYTES = 128 << 10
 EXPRESS_BYTES = 64 << 10
 LAG_FACTOR = 3
 STALLED_S = 1.0
-"""A lane does not wait for a lagging bookie that has stored nothing for this long."""
+"""A bookie set does not wait for a lagging bookie that has stored nothing for this long."""
 
 
 class Flow:
-    """The place of one ledger's writer in its lane. `resume` is called when its turn has come."""
+    """The place of one ledger's writer in its bookie set. `resume` is called when its turn has come."""
 
-    __slots__ = ("__weakref__", "lane", "resume", "turn_bytes")
+    __slots__ = ("__weakref__", "bookie_set", "resume", "turn_bytes")
 
-    def __init__(self, lane: Lane, resume: Callable[[], None]) -> None:
-        self.lane = lane
+    def __init__(self, bookie_set: BookieSet, resume: Callable[[], None]) -> None:
+        self.bookie_set = bookie_set
         self.resume = resume
         self.turn_bytes = 0
 
 
-class Lane:
+class BookieSet:
     """The logs that write to the same bookies, of which `spares` are not needed to confirm an entry.
 
     The bookies of `required` are never among those spares.
@@ -82,36 +82,38 @@ class Lane:
         return min([needed.room_bytes, *(one.room_bytes for one in self._required if one in working)])
 
 
-class Lanes:
-    """The lanes of one process. `timeout_s` is the timeout of an add.
+class BookieSets:
+    """The bookie sets of one process. `timeout_s` is the timeout of an add.
 
     Attributes:
-        crowded: The lanes in which logs may be waiting. Call `take_turns` regularly while there are any.
+        crowded: The bookie sets in which logs may be waiting. Call `take_turns` regularly while there are any.
     """
 
     def __init__(self, timeout_s: float) -> None:
         self.backlogs: defaultdict[str, Backlog] = defaultdict(Backlog)
-        self.crowded: dict[Lane, None] = {}
+        self.crowded: dict[BookieSet, None] = {}
         self._timeout_s = timeout_s
-        self._lanes: WeakValueDictionary[tuple[int, tuple[str, ...], frozenset[str]], Lane] = WeakValueDictionary()
-        self._unsent: dict[Lane, None] = {}
+        self._bookie_sets: WeakValueDictionary[tuple[int, tuple[str, ...], frozenset[str]], BookieSet] = (
+            WeakValueDictionary()
+        )
+        self._unsent: dict[BookieSet, None] = {}
         self._serving: Flow | None = None
 
-    def lane(self, bookies: Sequence[str], spares: int, required: frozenset[str] = frozenset()) -> Lane:
+    def bookie_set(self, bookies: Sequence[str], spares: int, required: frozenset[str] = frozenset()) -> BookieSet:
         key = spares, tuple(sorted(bookies)), required
-        if (lane := self._lanes.get(key)) is None:
+        if (bookie_set := self._bookie_sets.get(key)) is None:
             backlogs = [self.backlogs[name] for name in sorted(bookies)]
-            lane = self._lanes[key] = Lane(
+            bookie_set = self._bookie_sets[key] = BookieSet(
                 backlogs, spares, self._timeout_s, [self.backlogs[name] for name in sorted(required)]
             )
-        return lane
+        return bookie_set
 
     def prompt_room(self, flow: Flow) -> int:
         """Returns the bytes that the flow may write, if all its bookies have room and nobody waits. Otherwise 0."""
-        lane, room_bytes = flow.lane, maxsize
-        if lane in self.crowded:
+        bookie_set, room_bytes = flow.bookie_set, maxsize
+        if bookie_set in self.crowded:
             return 0
-        for one in lane.backlogs:
+        for one in bookie_set.backlogs:
             if (own_bytes := one.bound_bytes - one.sent_bytes - one.unsent_bytes) < room_bytes:
                 room_bytes = own_bytes
         return 0 if room_bytes <= 0 else room_bytes if room_bytes > TURN_BYTES else TURN_BYTES
@@ -124,49 +126,49 @@ class Lanes:
             queued_bytes: The size of all its waiting batches.
             is_idle: Whether it has no entry in flight.
         """
-        lane, size_bytes = flow.lane, max(first_bytes, min(queued_bytes, TURN_BYTES))
+        bookie_set, size_bytes = flow.bookie_set, max(first_bytes, min(queued_bytes, TURN_BYTES))
         if flow is self._serving:
             self._serving = None
             return flow.turn_bytes
-        if flow in lane.waiting:
+        if flow in bookie_set.waiting:
             return 0
-        if lane not in self.crowded and (room_bytes := lane.room_bytes(now)) > 0:
+        if bookie_set not in self.crowded and (room_bytes := bookie_set.room_bytes(now)) > 0:
             return max(room_bytes, TURN_BYTES)
-        is_small = is_idle and lane.express_bytes + size_bytes <= EXPRESS_BYTES
-        if is_small and lane.waiting.would_lead(flow, size_bytes, now):
-            lane.express_bytes += size_bytes
-            lane.waiting.charge(flow, size_bytes, now)
+        is_small = is_idle and bookie_set.express_bytes + size_bytes <= EXPRESS_BYTES
+        if is_small and bookie_set.waiting.would_lead(flow, size_bytes, now):
+            bookie_set.express_bytes += size_bytes
+            bookie_set.waiting.charge(flow, size_bytes, now)
             return size_bytes
         flow.turn_bytes = size_bytes
-        lane.waiting.add(flow, flow, size_bytes, now)
-        self.crowded[lane] = None
+        bookie_set.waiting.add(flow, flow, size_bytes, now)
+        self.crowded[bookie_set] = None
         return 0
 
-    def accepted(self, lane: Lane, size_bytes: int) -> None:
+    def accepted(self, bookie_set: BookieSet, size_bytes: int) -> None:
         """Counts an entry against the room until `flushed` is called."""
-        self._unsent[lane] = None
-        for one in lane.backlogs:
+        self._unsent[bookie_set] = None
+        for one in bookie_set.backlogs:
             one.unsent_bytes += size_bytes
 
     def flushed(self) -> None:
         """Records that the accepted entries are being sent, which makes them count as calls."""
-        for lane in self._unsent:
-            for one in lane.backlogs:
+        for bookie_set in self._unsent:
+            for one in bookie_set.backlogs:
                 one.unsent_bytes = 0
         self._unsent.clear()
 
     def take_turns(self, now: float) -> None:
-        """Resumes waiting logs while there is room. Lanes alternate, because they may share a bookie."""
-        while lane := next((one for one in self.crowded if self._may_advance(one, now)), None):
-            del self.crowded[lane]
-            if (flow := next(iter(lane.waiting), None)) is None:
+        """Resumes waiting logs while there is room. Bookie sets alternate, because they may share a bookie."""
+        while bookie_set := next((one for one in self.crowded if self._may_advance(one, now)), None):
+            del self.crowded[bookie_set]
+            if (flow := next(iter(bookie_set.waiting), None)) is None:
                 continue
-            lane.waiting.serve(flow, now)
-            lane.express_bytes, self.crowded[lane], self._serving = 0, None, flow
+            bookie_set.waiting.serve(flow, now)
+            bookie_set.express_bytes, self.crowded[bookie_set], self._serving = 0, None, flow
             try:
                 flow.resume()
             finally:
                 self._serving = None
 
-    def _may_advance(self, lane: Lane, now: float) -> bool:
-        return not lane.waiting or lane.room_bytes(now) > 0
+    def _may_advance(self, bookie_set: BookieSet, now: float) -> bool:
+        return not bookie_set.waiting or bookie_set.room_bytes(now) > 0

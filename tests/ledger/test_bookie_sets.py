@@ -9,8 +9,8 @@ from functools import partial
 import pytest
 
 from magnetar.ledger.pacing.backlog import FLOOR_BYTES, GROWTH, MEMORY_S, TARGET_S, Backlog
+from magnetar.ledger.pacing.bookie_sets import EXPRESS_BYTES, BookieSets, Flow
 from magnetar.ledger.pacing.fair_queue import OVERTAKING_BYTES, FairQueue
-from magnetar.ledger.pacing.lanes import EXPRESS_BYTES, Flow, Lanes
 
 MB = 1_000_000
 TIMEOUT_S = 5.0
@@ -61,15 +61,15 @@ class Bookie:
 
 class Broker:
     def __init__(self, world, bookies):
-        self.world, self.bookies, self.lanes = world, bookies, Lanes(TIMEOUT_S)
+        self.world, self.bookies, self.bookie_sets = world, bookies, BookieSets(TIMEOUT_S)
         self._review()
 
     def _review(self):
-        self.lanes.take_turns(self.world.now)
+        self.bookie_sets.take_turns(self.world.now)
         self.world.after(0.1, self._review)
 
     def send(self, name, size, on_stored):
-        backlog = self.lanes.backlogs[name]
+        backlog = self.bookie_sets.backlogs[name]
         call = backlog.sent(size, self.world.now)
 
         def respond(is_stored):
@@ -78,7 +78,7 @@ class Broker:
                 on_stored()
             else:
                 backlog.failed(call)
-            self.lanes.take_turns(self.world.now)
+            self.bookie_sets.take_turns(self.world.now)
 
         self.bookies[name].add(size, respond)
 
@@ -89,7 +89,7 @@ class Log:
     def __init__(self, broker, names, size, *, spares=0, depth=1, pause_s=0.0, required=""):
         self.broker, self.names, self.size, self.pause_s = broker, names, size, pause_s
         self.flow, self.needed = (
-            Flow(broker.lanes.lane(names, spares, frozenset(required)), self._pump),
+            Flow(broker.bookie_sets.bookie_set(names, spares, frozenset(required)), self._pump),
             len(names) - spares,
         )
         self.queue, self.in_flight, self.waits = deque(), 0, []
@@ -101,9 +101,10 @@ class Log:
         self._pump()
 
     def _pump(self):
-        lanes, size = self.broker.lanes, self.size
+        bookie_sets, size = self.broker.bookie_sets, self.size
         while self.queue and (
-            lanes.prompt_room(self.flow) or lanes.room(self.flow, size, size, not self.in_flight, self.broker.world.now)
+            bookie_sets.prompt_room(self.flow)
+            or bookie_sets.room(self.flow, size, size, not self.in_flight, self.broker.world.now)
         ):
             self.in_flight += 1
             on_stored = partial(self._stored, self.queue.popleft(), itertools.count(1))
@@ -156,11 +157,11 @@ def test_a_fast_bookie_reaches_its_speed_within_a_few_round_trips():
     flood = [Log(broker, "a", 100_000) for _ in range(240)]
     world.run(0.5)
     assert stored_bytes(flood) > 0.8 * 250 * MB
-    assert not broker.lanes.crowded
+    assert not broker.bookie_sets.crowded
 
 
 @pytest.mark.parametrize(("third_speed", "is_awaited"), [(1.5 * MB, True), (0.4 * MB, False)])
-def test_a_lane_waits_for_a_slower_replica_unless_it_is_much_slower(third_speed, is_awaited):
+def test_a_bookie_set_waits_for_a_slower_replica_unless_it_is_much_slower(third_speed, is_awaited):
     world = World()
     bookies = {"a": Bookie(world, 2 * MB), "b": Bookie(world, 2 * MB), "c": Bookie(world, third_speed)}
     broker = Broker(world, bookies)
@@ -203,12 +204,12 @@ def test_small_entries_pass_a_full_bookie_only_up_to_a_limit():
 
 
 def test_accepted_entries_take_room_before_they_are_sent():
-    lanes = Lanes(TIMEOUT_S)
-    flow = Flow(lanes.lane("ab", 0), lambda: None)
-    lanes.accepted(flow.lane, FLOOR_BYTES)
-    assert not lanes.prompt_room(flow)
-    lanes.flushed()
-    assert lanes.prompt_room(flow)
+    bookie_sets = BookieSets(TIMEOUT_S)
+    flow = Flow(bookie_sets.bookie_set("ab", 0), lambda: None)
+    bookie_sets.accepted(flow.bookie_set, FLOOR_BYTES)
+    assert not bookie_sets.prompt_room(flow)
+    bookie_sets.flushed()
+    assert bookie_sets.prompt_room(flow)
 
 
 def test_the_bound_follows_the_speed_and_is_forgotten_when_idle():
