@@ -37,9 +37,10 @@ async def test_an_idle_worker_gets_what_a_slow_one_has_buffered(client: Client) 
         client.queue_consumer("jobs", subscription="s", start=EARLIEST) as slow,
         client.queue_consumer("jobs", subscription="s") as other,
     ):
-        # A short stall must not make the other consumer release its buffer before the test has looked at it.
+        # A short stall must not make the other consumer release its buffer, or stop filling it, during the test.
         watch = other._core.buffer_watch
-        release, watch._release = watch._release, lambda: False
+        watch.stop()
+        arrived, watch.arrived, watch.is_on_demand = watch.arrived, lambda batch: None, False
         while not buffered(slow):  # Fast at first, it buffers more and more.
             await slow.ack(await slow.receive())
         mine = await slow.receive()
@@ -56,7 +57,7 @@ async def test_an_idle_worker_gets_what_a_slow_one_has_buffered(client: Client) 
             await producer.send(b"new")
         await eventually(lambda: buffered(other))
         assert not buffered(slow), "it asks for nothing while its user does not wait"
-        watch._release = release
+        watch.arrived = arrived
         waiting = asyncio.create_task(slow.receive())
         async with client.producer("jobs") as producer:
             await producer.send_many([b"more"] * 3)
