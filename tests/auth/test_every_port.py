@@ -271,7 +271,8 @@ def test_an_open_cluster_is_upgraded_but_raises_its_level_only_when_all_servers_
     asyncio.run(create_at_level_12(tmp_path / "metadata", "magnetar"))
     servers = {role: host.serve(role, **own) for role, own in settings.items()}
     gateway = "gateway", "--host", at, "--server", f"{at}:7650"
-    assert "will fail from feature level 13" in host.serve(*gateway).tail()
+    open_gateway = host.serve(*gateway)
+    assert "will fail from feature level 13" in open_gateway.tail()
     assert "--insecure" in host.refusal(
         "broker", **settings["broker"] | {"cluster": "new", "new_cluster": True, "http_listen": f"{at}:0"}
     )
@@ -280,11 +281,27 @@ def test_an_open_cluster_is_upgraded_but_raises_its_level_only_when_all_servers_
         ("bookie", "broker b, bookie b"),
         ("broker", "broker b"),
     ):
-        with connect(f"{at}:7650") as client, pytest.raises(OperationRefused, match=f"can use {named} without TLS"):
+        with (
+            connect(f"{at}:7650") as client,
+            pytest.raises(OperationRefused, match=f"can use {named}(, gateway .*)? without TLS"),
+        ):
             client.admin.cluster.raise_level()
         assert servers[role].terminate() == 0
         servers[role] = host.serve(role, variables=["MAGNETAR_INSECURE=true"], **settings[role])
     with connect(f"{at}:7650") as client:
+
+        def refusal_to_raise():
+            try:
+                client.admin.cluster.raise_level(dry_run=True)
+            except OperationRefused as refused:
+                return str(refused)
+            return ""
+
+        until("the gateway reports to the new broker", lambda: f"can use gateway http://{at}:" in refusal_to_raise())
+        assert open_gateway.terminate() == 0
+        opted_in = host.serve(*gateway, "--insecure")
+        until("the report expires", lambda: not refusal_to_raise())
+        assert opted_in.terminate() == 0
         assert client.admin.cluster.raise_level().level == 13
         until("the broker knows the level", lambda: client.admin.access.whoami().feature_level == 13)
     assert "--insecure" in host.refusal(*gateway)

@@ -320,8 +320,10 @@ class RevokeTokenResponse(_message.Message):
     def __init__(self, token: _Optional[_Union[Token, _Mapping]] = ..., warning: _Optional[str] = ...) -> None: ...
 
 class WhoAmIRequest(_message.Message):
-    __slots__ = ()
-    def __init__(self) -> None: ...
+    __slots__ = ("open_server",)
+    OPEN_SERVER_FIELD_NUMBER: _ClassVar[int]
+    open_server: str
+    def __init__(self, open_server: _Optional[str] = ...) -> None: ...
 
 class WhoAmIResponse(_message.Message):
     __slots__ = ("principal", "mode", "grants", "expires_us", "kafka_acls", "group_acls", "groups", "feature_level")

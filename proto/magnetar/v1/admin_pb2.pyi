@@ -1596,7 +1596,7 @@ class ReportStorageRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class ReportStorageResponse(_message.Message):
-    __slots__ = ("stalled", "silent_bookies", "overloads", "clock_problems", "clock_notices", "slow_commit_ms", "late_bookies", "setting_notices")
+    __slots__ = ("stalled", "silent_bookies", "overloads", "clock_problems", "clock_notices", "slow_commit_ms", "late_bookies", "setting_notices", "open_gateways")
     class SilentBookiesEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -1626,6 +1626,7 @@ class ReportStorageResponse(_message.Message):
     SLOW_COMMIT_MS_FIELD_NUMBER: _ClassVar[int]
     LATE_BOOKIES_FIELD_NUMBER: _ClassVar[int]
     SETTING_NOTICES_FIELD_NUMBER: _ClassVar[int]
+    OPEN_GATEWAYS_FIELD_NUMBER: _ClassVar[int]
     stalled: _containers.RepeatedCompositeFieldContainer[StalledShard]
     silent_bookies: _containers.ScalarMap[str, str]
     overloads: _containers.RepeatedScalarFieldContainer[str]
@@ -1634,7 +1635,8 @@ class ReportStorageResponse(_message.Message):
     slow_commit_ms: _containers.ScalarMap[str, int]
     late_bookies: _containers.ScalarMap[str, str]
     setting_notices: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, stalled: _Optional[_Iterable[_Union[StalledShard, _Mapping]]] = ..., silent_bookies: _Optional[_Mapping[str, str]] = ..., overloads: _Optional[_Iterable[str]] = ..., clock_problems: _Optional[_Iterable[str]] = ..., clock_notices: _Optional[_Iterable[str]] = ..., slow_commit_ms: _Optional[_Mapping[str, int]] = ..., late_bookies: _Optional[_Mapping[str, str]] = ..., setting_notices: _Optional[_Iterable[str]] = ...) -> None: ...
+    open_gateways: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, stalled: _Optional[_Iterable[_Union[StalledShard, _Mapping]]] = ..., silent_bookies: _Optional[_Mapping[str, str]] = ..., overloads: _Optional[_Iterable[str]] = ..., clock_problems: _Optional[_Iterable[str]] = ..., clock_notices: _Optional[_Iterable[str]] = ..., slow_commit_ms: _Optional[_Mapping[str, int]] = ..., late_bookies: _Optional[_Mapping[str, str]] = ..., setting_notices: _Optional[_Iterable[str]] = ..., open_gateways: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class StalledShard(_message.Message):
     __slots__ = ("topic", "shard_id", "reason")

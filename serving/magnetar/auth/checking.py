@@ -1,9 +1,11 @@
 """Tells people what a principal may do. The answers come from the same `Permissions` as those of the ports."""
 
+import asyncio
 from dataclasses import asdict, replace
 
 from magnetar.auth.authorizer import AccessView
 from magnetar.auth.grants import ALL_TOPICS
+from magnetar.auth.open_gateways import OpenGateways
 from magnetar.catalog.errors import topic_name
 from magnetar.metadata.cluster.feature_level import EnabledFeatures
 from magnetar.metadata.model.access_codec import (
@@ -14,6 +16,7 @@ from magnetar.metadata.model.access_codec import (
 )
 from magnetar.metadata.model.access_records import AclOperation, AclRecord, Action, GrantRecord
 from magnetar.metadata.model.codec import DamagedRecord
+from magnetar.metadata.model.levels import SAFE_DEFAULTS
 from magnetar.node.authorization import GROUP_PREFIX, Caller, Resource, Rule, of_certificate
 from magnetar.node.declarations import Changes, rpc
 from magnetar.node.rpc import Context, invalid_argument
@@ -32,7 +35,8 @@ _RULE_OF = {
 class AccessChecks:
     """`namespace` is that of Kafka's clients."""
 
-    def __init__(self, view: AccessView, namespace: str, features: EnabledFeatures) -> None:
+    def __init__(self, view: AccessView, namespace: str, features: EnabledFeatures, gateways: OpenGateways) -> None:
+        self._gateways = gateways
         self._features = features
         self._view = view
         self._namespace = namespace
@@ -81,7 +85,9 @@ class AccessChecks:
         return pb.CheckAccessResponse(reason=permissions.problem(rule, resource))
 
     @rpc("WhoAmI", needs=Rule.ANYONE, changes=Changes.NOTHING)
-    async def who_am_i(self, _request: pb.WhoAmIRequest, context: Context) -> pb.WhoAmIResponse:
+    async def who_am_i(self, request: pb.WhoAmIRequest, context: Context) -> pb.WhoAmIResponse:
+        if request.open_server and SAFE_DEFAULTS not in self._features:
+            self._gateways.reported(request.open_server, asyncio.get_running_loop().time())
         caller, permissions = context.caller, self._view.permissions_of(context.caller)
         return pb.WhoAmIResponse(
             principal=caller.principal,

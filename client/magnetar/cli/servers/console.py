@@ -20,7 +20,7 @@ from magnetar.cli.framework.command import (
     fail,
 )
 from magnetar.cli.framework.output import emit_json, note
-from magnetar.cli.servers.insecure import InsecureOption, check_not_open
+from magnetar.cli.servers.insecure import InsecureOption, check_not_open, report_open
 from magnetar.cli.servers.installation import server_missing
 from magnetar.cli.servers.role_process import log_as_text, needs_server
 from magnetar.console.http.permissions import Permissions
@@ -131,8 +131,8 @@ def console(
         permissions_for(changes, messages) if team is None else Permissions(changes is not False, messages is not False)
     )
     connect(server, timeout=timeout)  # Raises InvalidArgument here, and not in the thread of the web server.
-    if not insecure:
-        check_not_open("console", host, server, timeout, tls=tls, has_ca=True)  # A client with a token uses TLS.
+    # A client with a token uses TLS.
+    is_open = not insecure and check_not_open("console", host, server, timeout, tls=tls, has_ca=True)
     if data_dir is not None:
         data_dir.mkdir(parents=True, exist_ok=True)
     log_as_text()
@@ -147,6 +147,8 @@ def console(
     else:
         print(f"magnetar console: open {address}")
     sys.stdout.flush()
+    if is_open:
+        report_open("console", address, server, lambda: not web.wait(0.0) and not stop.is_set())
     while not stop.wait(CHECK_S):
         if web.wait(0.0):
             fail("the console has stopped unexpectedly; MAGNETAR_LOG=debug shows why", EXIT_ERROR)

@@ -26,7 +26,7 @@ from magnetar.cli.framework.command import (
     fail,
 )
 from magnetar.cli.framework.output import emit_json, note
-from magnetar.cli.servers.insecure import InsecureOption, check_not_open
+from magnetar.cli.servers.insecure import InsecureOption, check_not_open, report_open
 from magnetar.cli.servers.installation import server_missing
 from magnetar.cli.servers.role_process import announcing, log_as_text
 from magnetar.gateway.server import GatewayServer
@@ -88,8 +88,7 @@ def gateway(
     for sign in (signal.SIGINT, signal.SIGTERM):
         signal.signal(sign, lambda *_: stop.set())
     ca = _cluster_ca()
-    if not insecure:
-        check_not_open("gateway", host, server, timeout, tls=tls, has_ca=ca is not None)
+    is_open = not insecure and check_not_open("gateway", host, server, timeout, tls=tls, has_ca=ca is not None)
     if grpc_port is None and 0 < port < 65535:
         grpc_port = port + 1
     settings = Settings(
@@ -111,6 +110,8 @@ def gateway(
             emit_json({"gateway": addresses.http, "gateway_grpc": addresses.grpc})
         else:
             print(f"magnetar gateway: {described(addresses)}")
+    if is_open:
+        report_open("gateway", addresses.http, server, lambda: running.is_running and not stop.is_set())
     while not stop.wait(CHECK_S):
         if not running.is_running:
             fail("the gateway has stopped unexpectedly; MAGNETAR_LOG=debug shows why", EXIT_ERROR)

@@ -24,6 +24,7 @@ from magnetar.client.client import Client
 from magnetar.client.message import Message
 from magnetar.client.message_id import MessageId
 from magnetar.client.positions import Position
+from magnetar.v1.access_pb2 import WhoAmIRequest, WhoAmIResponse
 from magnetar.v1.admin_pb2 import (
     DescribeSubscriptionRequest,
     DescribeSubscriptionResponse,
@@ -57,6 +58,7 @@ __all__ = [
     "keys_to_warn_of",
     "location_of",
     "policy_values",
+    "report_open_server",
     "skip_messages",
     "skip_ranges",
     "unacknowledged",
@@ -72,6 +74,11 @@ async def create_on_first_use(client: Client, topic: str) -> None:
 async def is_compacted(client: Client, topic: str) -> bool:
     """Asks for the topic's layout, which any permission on the topic allows. Reading its policy needs `admin`."""
     return (await client._entered().producing.layouts.get(full_topic(topic), create=False)).requires_keys
+
+
+async def report_open_server(client: Client, name: str) -> int:
+    """Tells a broker that this gateway or console has an open port, and returns the cluster's feature level."""
+    return (await client.admin.access._ask("WhoAmI", WhoAmIRequest(open_server=name), WhoAmIResponse)).feature_level
 
 
 async def create_local_subscription(client: Client, topic: str, subscription: str, start: Position) -> None:

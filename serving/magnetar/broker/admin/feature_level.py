@@ -1,9 +1,10 @@
 """Admin handler for the cluster's feature level, which determines the newer features that brokers may use."""
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
 
+from magnetar.auth.open_gateways import EXPIRY_S
 from magnetar.broker.health.plaintext import open_servers
 from magnetar.catalog.errors import operation_refused
 from magnetar.metadata.cluster.access_mode import read_mode
@@ -21,8 +22,14 @@ from magnetar.v1 import admin_pb2 as pb
 
 class LevelAdmin:
     def __init__(
-        self, store: MetadataStore, keyspace: Keyspace, features: EnabledFeatures, has_session: Callable[[], bool]
+        self,
+        store: MetadataStore,
+        keyspace: Keyspace,
+        features: EnabledFeatures,
+        has_session: Callable[[], bool],
+        open_gateways: Callable[[], Awaitable[list[str]]],
     ) -> None:
+        self._open_gateways = open_gateways
         self._features = features
         self._has_session = has_session
         self._store = store
@@ -63,9 +70,11 @@ class LevelAdmin:
     async def _check_no_open_ports(self) -> None:
         """Refuses a level at which a running server would not start again."""
         is_enforced = await read_mode(self._store, self._keyspace) is AccessMode.ENFORCE
-        if servers := await open_servers(self._store, self._keyspace, is_enforced=is_enforced):
+        gateways = await self._open_gateways()
+        if servers := await open_servers(self._store, self._keyspace, is_enforced=is_enforced, gateways=gateways):
+            wait = f", and wait {EXPIRY_S:g} s" if gateways else ""
             raise operation_refused(
                 f"the feature level cannot be raised yet, because other hosts can use {servers} without TLS and a "
                 "login: enable TLS, also to the metadata store, and `magnetar access mode enforce`, or restart these "
-                "servers with --insecure"
+                f"servers with --insecure{wait}"
             )

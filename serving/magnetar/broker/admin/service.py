@@ -12,6 +12,7 @@ from typing import Protocol
 from magnetar.auth.authorizer import AccessView
 from magnetar.auth.checking import AccessChecks
 from magnetar.auth.group_acl_admin import GroupAclAdmin
+from magnetar.auth.open_gateways import OpenGateways
 from magnetar.broker.admin.bookies import BookieAdmin
 from magnetar.broker.admin.brokers import BrokerAdmin
 from magnetar.broker.admin.compaction import CompactionAdmin
@@ -105,7 +106,7 @@ class AdministeredBroker(OwningBroker, Protocol):
 
 
 def _storage_reports(
-    broker: AdministeredBroker, bookies: Bookies, store: MetadataStore, reports: BrokerReports
+    broker: AdministeredBroker, bookies: Bookies, store: MetadataStore, reports: BrokerReports, gateways: OpenGateways
 ) -> StorageReports:
     def notices() -> list[str]:
         return [*broker.placement.autoscale_task.notices, *broker.policy_notices.notices()]
@@ -114,7 +115,9 @@ def _storage_reports(
         return memory_notices(broker.settings, embedded_bookies=sum(not one.address for one in bookies.registered()))
 
     space = broker.metadata_space
-    return StorageReports(lambda: broker.served, bookies, store, reports, notices, broker.clock, memory, space)
+    return StorageReports(
+        lambda: broker.served, bookies, store, reports, notices, broker.clock, memory, space, gateways
+    )
 
 
 def admin_parts(
@@ -137,12 +140,13 @@ def admin_parts(
     replicas = Replicas(settings.ensemble_size, settings.write_quorum, settings.ack_quorum)
     bookie_admin = BookieAdmin(store, keyspace, replicas, now_us, open_ledgers.bytes_held, rates)
     groups, own_loads = broker.group_reports, broker.placement.balance_task.load_report
-    storage = _storage_reports(broker, bookies, store, reports)
+    gateways = OpenGateways()
+    storage = _storage_reports(broker, bookies, store, reports, gateways)
     tier = TierAdmin(broker.tier, topics, store, keyspace, reports, now_us, rng)
     unused, namespace_seen = UnusedTopics(topics, records, owners, reshards.execute), broker.access.seen_namespace
     return (
         GroupAclAdmin(store, keyspace, broker.access, groups.names),
-        AccessChecks(broker.access, settings.kafka_namespace, broker.features),
+        AccessChecks(broker.access, settings.kafka_namespace, broker.features, gateways),
         *(owners, tier, open_ledgers, storage, groups),
         TopicAdmin(topics, broker.partitions, records, owners, broker.delete_topic, unused, namespace_seen),
         reshards,
@@ -161,7 +165,7 @@ def admin_parts(
         PortChecks(settings, store, keyspace, bookies, reports),
         bookie_admin,
         RepairAdmin(store, keyspace, broker.tier.access, broker.traffic.paces),
-        LevelAdmin(store, keyspace, broker.features, lambda: not broker.is_cut_off),
+        LevelAdmin(store, keyspace, broker.features, lambda: not broker.is_cut_off, storage.open_gateways),
         TrafficAdmin(reports, own_loads, broker.lag_task.unattended),
         OverviewAdmin(settings, records, keyspace, reports, open_ledgers, groups, own_loads),
         RebalanceAdmin(topics, rebalances, shard_operations, bookie_admin, bookies, store, keyspace),

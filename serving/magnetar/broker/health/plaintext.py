@@ -70,7 +70,9 @@ async def plain_metadata_ports(store: MetadataStore) -> list[str]:
     )
 
 
-async def open_servers(store: MetadataStore, keyspace: Keyspace, *, is_enforced: bool) -> str:
+async def open_servers(
+    store: MetadataStore, keyspace: Keyspace, *, is_enforced: bool, gateways: Sequence[str] = ()
+) -> str:
     """Names the running servers that have an open port (`node/open_ports.py`), or returns "". Raises MetadataError."""
     risks = {PortRisk.OPEN} if is_enforced else {PortRisk.OPEN, PortRisk.OPEN_UNLESS_ENFORCED}
     brokers = [decode_broker(item.value) async for item in listing.items(store, keyspace.brokers_prefix())]
@@ -79,7 +81,7 @@ async def open_servers(store: MetadataStore, keyspace: Keyspace, *, is_enforced:
     found += [f"bookie {one.bookie_id}" for one in bookies if one.port_risk in risks]
     if isinstance(backend := backend_of(store), RemoteStore) and await backend.is_open_metadata_server():
         found.insert(0, "the metadata server")
-    return _named(found)
+    return _named([*found, *gateways])
 
 
 def plain_ports(brokers: Iterable[BrokerRegistration], bookies: Iterable[BookieRegistration]) -> list[str]:

@@ -8,6 +8,7 @@ import asyncio
 from collections.abc import Callable, Iterable
 from typing import Protocol, runtime_checkable
 
+from magnetar.auth.open_gateways import OpenGateways
 from magnetar.broker.health.checks import Finding, Findings
 from magnetar.broker.health.clock_task import ClockTask
 from magnetar.broker.health.etcd_version import unsupported_members
@@ -21,7 +22,7 @@ from magnetar.metadata.cluster.barrier import backend_of
 from magnetar.metadata.store import MetadataStore, MetadataUnavailable
 from magnetar.node.authorization import Rule
 from magnetar.node.declarations import Changes, rpc
-from magnetar.node.rpc import Context, RpcError
+from magnetar.node.rpc import Context, RpcError, unavailable
 from magnetar.shard.shard import ServedShard
 from magnetar.v1 import admin_pb2 as pb
 
@@ -61,7 +62,9 @@ class StorageReports:
         clock: ClockTask,
         setting_notices: Callable[[], Iterable[str]],
         space: MetadataSpaceTask,
+        gateways: OpenGateways,
     ) -> None:
+        self._gateways = gateways
         self._space = space
         self._setting_notices = setting_notices
         self._clock = clock
@@ -77,6 +80,7 @@ class StorageReports:
 
     async def _report(self) -> pb.ReportStorageResponse:
         response = pb.ReportStorageResponse(overloads=self._notices(), setting_notices=self._setting_notices())
+        response.open_gateways.extend(self._gateways.names(asyncio.get_running_loop().time()))
         for shard in self._served():
             reason = shard.log.stalled_because()
             if reason and len(response.stalled) < STALLED_MAX:
@@ -95,6 +99,16 @@ class StorageReports:
             delays = {name: write_delays(self._bookies, name, threshold_s) for name in names}
             response.late_bookies.update(late_bookies(delays))
         return response
+
+    async def open_gateways(self) -> list[str]:
+        """Returns the open gateways and consoles that any broker knows. Raises RpcError if a broker does not report."""
+        reports = await self._reports.collect("ReportStorage", pb.ReportStorageRequest(), self._report, REPORT_S)
+        names = set[str]()
+        for broker, report in reports.items():
+            if isinstance(report, RpcError):
+                raise unavailable(f"broker {broker} did not report its open gateways: try again ({report.message})")
+            names.update(report.open_gateways)
+        return sorted(names)
 
     async def add_to(self, findings: Findings) -> None:
         """Adds the reports of all brokers to the findings, and checks that the metadata store accepts writes."""
