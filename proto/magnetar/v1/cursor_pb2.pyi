@@ -99,18 +99,20 @@ class CursorCreated(_message.Message):
     def __init__(self, subscription_id: _Optional[int] = ..., type: _Optional[_Union[_metadata_pb2.SubscriptionType, str]] = ..., floor: _Optional[int] = ..., seeks: _Optional[int] = ...) -> None: ...
 
 class CursorAcked(_message.Message):
-    __slots__ = ("floor", "ranges", "delivery_counts", "returned", "outgoing")
+    __slots__ = ("floor", "ranges", "delivery_counts", "returned", "outgoing", "handled")
     FLOOR_FIELD_NUMBER: _ClassVar[int]
     RANGES_FIELD_NUMBER: _ClassVar[int]
     DELIVERY_COUNTS_FIELD_NUMBER: _ClassVar[int]
     RETURNED_FIELD_NUMBER: _ClassVar[int]
     OUTGOING_FIELD_NUMBER: _ClassVar[int]
+    HANDLED_FIELD_NUMBER: _ClassVar[int]
     floor: int
     ranges: _containers.RepeatedScalarFieldContainer[int]
     delivery_counts: _containers.RepeatedScalarFieldContainer[int]
     returned: _containers.RepeatedCompositeFieldContainer[CursorReturned]
     outgoing: OutgoingMessages
-    def __init__(self, floor: _Optional[int] = ..., ranges: _Optional[_Iterable[int]] = ..., delivery_counts: _Optional[_Iterable[int]] = ..., returned: _Optional[_Iterable[_Union[CursorReturned, _Mapping]]] = ..., outgoing: _Optional[_Union[OutgoingMessages, _Mapping]] = ...) -> None: ...
+    handled: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, floor: _Optional[int] = ..., ranges: _Optional[_Iterable[int]] = ..., delivery_counts: _Optional[_Iterable[int]] = ..., returned: _Optional[_Iterable[_Union[CursorReturned, _Mapping]]] = ..., outgoing: _Optional[_Union[OutgoingMessages, _Mapping]] = ..., handled: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class OutgoingMessages(_message.Message):
     __slots__ = ("first_number", "offsets", "to_itself")

@@ -524,6 +524,11 @@ class ManagedLog:
             return self._cursors.persist_changes(deferrable=deferrable)
         return self._cursors.pending_write(deferrable=deferrable)
 
+    def note_handled(self, name: str, ranges: Sequence[Range]) -> asyncio.Future[None]:
+        """Stores that a consumer has acknowledged these messages after they were skipped. See `ack`."""
+        self._cursors.table.note_handled(name, ranges)
+        return self._cursors.persist_changes()
+
     async def store_large_state(self) -> None:
         """Moves large cursor and producer state out of the shard record, which is rewritten on every change.
 

@@ -101,7 +101,38 @@ async def test_an_undo_leaves_out_what_was_acknowledged_between_a_preview_and_it
     [change] = await cluster.admin.topics.undoable()
     found = await cluster.admin.topics.restore("t", at, subscription="s", only=change.only)
     assert (found.messages, await cluster.backlog(COPY, "s", 3)) == (3, [0, 1, 4])
-    assert "a consumer had already received" in found.notices[0]
+
+
+async def test_an_undo_leaves_out_what_a_worker_held_and_has_acknowledged_since_the_skip(cluster, subscriptions):
+    async with cluster.client.queue_consumer("t", subscription="s") as queue:
+        held = [await queue.receive(timeout=20) for _ in range(4)]
+        await subscriptions.skip("t", "s", count=8)
+        await queue.ack(held[1])
+        await queue.ack(held[3])
+    [change] = await cluster.admin.topics.undoable()
+    await undo(cluster, change)
+    assert await cluster.backlog(COPY, "s", 6) == [0, 2, 4, 5, 6, 7]
+
+
+async def test_a_streams_acknowledgement_covers_only_the_skipped_messages_that_it_held(cluster, subscriptions):
+    await subscriptions.create("t", "log", type="stream", start=EARLIEST)
+    await cluster.moment()
+    client = cluster.client
+    async with client.producer("t") as producer, client.stream_consumer("t", subscription="log") as stream:
+        held = [await stream.receive(timeout=20) for _ in range(10)]
+        await stream.ack(held[2])
+        await subscriptions.pause("t", "log")
+        await producer.send_many([b"10", b"11"])
+        assert await subscriptions.skip("t", "log", count=9) == 9
+        await subscriptions.resume("t", "log")
+        await producer.send(b"12")
+        await stream.ack(await stream.receive(timeout=20))
+    [change] = await cluster.admin.topics.undoable()
+    await undo(cluster, change)
+    async with client.stream_consumer("t-log-restored", subscription="log") as stream:
+        assert [(await stream.receive(timeout=20)).payload for _ in range(2)] == [b"10", b"11"]
+        with pytest.raises(TimeoutError):
+            await stream.receive(timeout=0.1)
 
 
 async def test_a_seek_backwards_is_undone_in_place(cluster, subscriptions):

@@ -6,6 +6,7 @@ A request is divided among the topic's shards, and each part is handled by the o
 import asyncio
 from collections.abc import Callable, Iterable, Iterator
 from copy import copy
+from functools import partial
 
 from magnetar.broker.geo.service import GeoReplication
 from magnetar.broker.geo.unsent_ids import check_arrived
@@ -19,6 +20,8 @@ from magnetar.catalog.replicated_subscriptions import shadow_of
 from magnetar.catalog.shard_history import shard_ids
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.managed_log.cursors.cursor import Cursor
+from magnetar.metadata.cluster.feature_level import EnabledFeatures
+from magnetar.metadata.model.levels import SAFE_DEFAULTS
 from magnetar.metadata.model.records import SubscriptionRecord, SubscriptionType, TopicPurpose
 from magnetar.node.authorization import Resource, Rule
 from magnetar.node.declarations import Changes, rpc
@@ -52,8 +55,14 @@ STATES = {
 
 class MessageAdmin:
     def __init__(
-        self, topics: TopicCatalog, owners: ShardOwners, groups: GroupReports, geo: Callable[[], GeoReplication]
+        self,
+        topics: TopicCatalog,
+        owners: ShardOwners,
+        groups: GroupReports,
+        geo: Callable[[], GeoReplication],
+        features: EnabledFeatures,
     ) -> None:
+        self._features = features
         self._geo = geo
         self._topics = topics
         self._owners = owners
@@ -169,7 +178,7 @@ class MessageAdmin:
             await self._topics.change(shard.topic, lambda record: with_gap(record, shard.shard_id, end))
         if name == SCHEDULE_SUBSCRIPTION and not part.dry_run:
             await self._cancel_moved_copies(shard, part)
-        response = await _skip(shard, name, part)
+        response = await _skip(shard, name, part, for_undo=SAFE_DEFAULTS in self._features)
         if response.messages and not part.dry_run and SchedulerTask in shard.work:
             await self._geo().subscriptions.share_cancellation(shard)
         return response
@@ -364,7 +373,9 @@ async def find_unacknowledged(
     return found[:limit]
 
 
-async def _skip(shard: ServedShard, name: str, request: pb.SkipMessagesRequest) -> pb.SkipMessagesResponse:
+async def _skip(
+    shard: ServedShard, name: str, request: pb.SkipMessagesRequest, *, for_undo: bool = False
+) -> pb.SkipMessagesResponse:
     if _needs_end(request, shard.log.end_offset):
         await shard.check_end()
     cursor = shard.log.cursors.get(name)
@@ -383,7 +394,8 @@ async def _skip(shard: ServedShard, name: str, request: pb.SkipMessagesRequest) 
         parts = [(first, last) for first, last in parts if first < last]
         for first, last in _unacknowledged_parts(cursor, parts):
             response.ranges.add(shard_id=shard.shard_id, first_offset=first, end_offset=last)
-        response.messages = sum(await bounded_map(lambda part: shard.skip(name, *part), parts, SKIPPED_RANGES_AT_ONCE))
+        skip = partial(shard.skip, name, for_undo=for_undo)
+        response.messages = sum(await bounded_map(lambda part: skip(*part), parts, SKIPPED_RANGES_AT_ONCE))
         return response
     for first, last in ranges:
         first, last = max(first, cursor.floor, start), min(last, end)

@@ -157,7 +157,7 @@ def admin_parts(
         ControlAdmin(topics, owners, groups, now_us),
         GroupOffsetAdmin(topics, owners, groups.own),
         ExplainAdmin(topics, owners, groups, now_us),
-        MessageAdmin(topics, owners, groups, lambda: broker.geo),
+        MessageAdmin(topics, owners, groups, lambda: broker.geo, broker.features),
         LocatingAdmin(topics, records, owners),
         LedgerAdmin(topics, records, bookies),
         LossAdmin(store, keyspace, bookies, owners, broker.idle_shards, broker.tier.access, topics),

@@ -6,6 +6,7 @@ topic has a subscription with that name now, these parts of the backlog are not 
 1. The messages that still wait in that subscription.
 2. If its cursor was created or moved since that time, the messages from the cursor's last starting point on.
 3. If it was moved several times, the messages that it acknowledged between two seeks.
+4. The messages that a consumer held when they were skipped, and has acknowledged since.
 
 A skip looks like a consumer's acknowledgement, so the messages that were consumed after a skip count as lost, unless
 the request says what was skipped (see `scope.py`).
@@ -71,7 +72,7 @@ def lost_offsets(
         for start, ended in later.stretches_after(then):
             delivered |= offsets_between(start, ended.floor) | ended.acked
     delivered.remove_range(0, compacted_below(past))
-    return lost - delivered
+    return lost - delivered - later.handled[now.name]
 
 
 def cursor_for(then: Cursor, wanted: BitMap64, end: int) -> CursorTable:

@@ -234,8 +234,6 @@ class SubscriptionRestore:
                 await asyncio.sleep(0)
             return lost
         if not self._scope.has_whole(shard.shard_id):
-            if lost:
-                add_notice(self._report, "the copy also has any skipped messages that a consumer had already received")
             return lost
         if not backlog.has_restarted(then, later.table.cursors.get(self._name)):
             return self._with_repeats(lost, "that it has consumed since that time")

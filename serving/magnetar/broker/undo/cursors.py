@@ -3,6 +3,7 @@
 Pure: this module does no I/O.
 """
 
+from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from enum import Enum, auto
@@ -69,11 +70,13 @@ class LaterChanges(CursorReplay):
 
     Attributes:
         is_complete: Whether every state could be read. The caller clears it.
+        handled: The skipped messages that the consumers of each subscription have acknowledged afterwards.
     """
 
     def __init__(self) -> None:
         super().__init__()
         self.is_complete = True
+        self.handled: defaultdict[str, BitMap64] = defaultdict(BitMap64)
         self._aborted = BitMap64()
         self._committed = BitMap64()
         self._outgoing = BitMap64()
@@ -97,6 +100,9 @@ class LaterChanges(CursorReplay):
                 offsets |= BitMap64.deserialize(change.offsets)
             elif isinstance(change, CursorAcked) and change.outgoing is not None:
                 self._outgoing.update(change.outgoing.offsets)
+            elif isinstance(change, CursorAcked):
+                for first, end in change.handled:
+                    self.handled[change.subscription].add_range(first, end)
             elif isinstance(change, CursorCreated | CursorSeeked) and change.subscription in self.table.cursors:
                 self._note_start(self.table.cursors[change.subscription])
 

@@ -142,6 +142,7 @@ def _store_change(change: CursorChange) -> cursor_pb2.CursorChange:
         case CursorAcked():
             stored.acked.floor = change.floor
             stored.acked.ranges.extend(_delta_coded(change.ranges))
+            stored.acked.handled.extend(_delta_coded(change.handled))
             stored.acked.returned.extend(map(_store_returned, change.returned))
             if change.outgoing is not None:
                 stored.acked.outgoing.CopyFrom(_store_outgoing(change.outgoing))
@@ -168,7 +169,8 @@ def _load_change(stored: cursor_pb2.CursorChange) -> CursorChange:
         case "acked":
             acked = stored.acked
             ranges, outgoing = tuple(_ranges(acked.ranges)), _load_outgoing(acked)
-            return CursorAcked(name, acked.floor, ranges, _load_returned(acked), outgoing)
+            handled = tuple(_ranges(acked.handled))
+            return CursorAcked(name, acked.floor, ranges, _load_returned(acked), outgoing, handled)
         case "seeked_to":
             return CursorSeeked(name, stored.seeked_to, stored.seeks, stored.positions)
         case "held":

@@ -20,6 +20,7 @@ Pure: this module does no I/O.
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from itertools import batched
 
 from pyroaring import BitMap64
 
@@ -93,6 +94,7 @@ class CursorAcked:
         ranges: The acknowledged ranges (start <= offset < end), ascending and not adjacent.
         returned: The redeliveries, which are applied after the acknowledgements.
         outgoing: If set, replaces the list of messages that the scheduler of a schedule topic is publishing.
+        handled: Skipped messages that a consumer has acknowledged afterwards. They do not change the cursor.
     """
 
     subscription: str
@@ -100,6 +102,7 @@ class CursorAcked:
     ranges: tuple[Range, ...] = ()
     returned: tuple[CursorRedelivery, ...] = ()
     outgoing: OutgoingList | None = None
+    handled: tuple[Range, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -507,6 +510,11 @@ class CursorTable:
         waiting.floor = max(waiting.floor, floor)
         waiting.ranges.extend(ranges)
         return True
+
+    def note_handled(self, subscription: str, ranges: Sequence[Range]) -> None:
+        """Queues a record of skipped messages that a consumer has acknowledged."""
+        for some in batched(joined(ranges), RANGES_PER_CHANGE, strict=False):
+            self._append(CursorAcked(subscription, handled=some))
 
     def redeliver(self, subscription: str, change: CursorRedelivery) -> bool:
         """Marks messages for redelivery, ignoring acknowledged ones. Returns whether the change must be stored.

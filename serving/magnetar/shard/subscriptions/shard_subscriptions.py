@@ -571,11 +571,11 @@ class SubscribedShard:
             retry_after_ms=RETRY_AFTER_MS,
         )
 
-    async def skip(self, name: str, first: int, end: int) -> int:
+    async def skip(self, name: str, first: int, end: int, *, for_undo: bool = False) -> int:
         """Acknowledges the messages with first <= offset < end on behalf of an operator.
 
         The acknowledgements are durable on return. A consumer that already holds some of the messages may still process
-        them.
+        them. With `for_undo`, its acknowledgements of them are stored, which needs the feature SAFE_DEFAULTS.
 
         Returns:
             The number of newly acknowledged messages.
@@ -589,6 +589,8 @@ class SubscribedShard:
             raise subscription_not_found(self.topic, name)
         if (refused := self.replication.consumer_refusal(name)) is not None:
             raise refused
+        if for_undo and subscription is not None:
+            subscription.note_skip(first, end)
         before = cursor.backlog(self.log.end_offset)
         durable = self.acknowledge(name, [(first, end)])
         skipped = before - cursor.backlog(self.log.end_offset)

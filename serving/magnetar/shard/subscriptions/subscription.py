@@ -48,6 +48,7 @@ from magnetar.shard.dispatch.flow import CONSUMER_UNACKED_MAX, InvalidCredit, Pa
 from magnetar.shard.dispatch.gate import Gate
 from magnetar.shard.dispatch.queue import QueueDispatch
 from magnetar.shard.dispatch.redelivery import NackedMessages
+from magnetar.shard.dispatch.skipped import SkippedDeliveries
 from magnetar.shard.dispatch.stream import StreamDispatch
 from magnetar.shard.subscriptions.assignment_task import SharingPort
 from magnetar.shard.subscriptions.filtering import FormerFilter
@@ -175,6 +176,7 @@ class Subscription(ABC):
         """Called when the grace period has ended, before delivery continues."""
         self.mode = UNCONTROLLED
         self.on_closed: Callable[[], None] | None = None
+        self._skipped = SkippedDeliveries()
         self._core = self._first_dispatcher()
         self._follow_holds()
         self._task = DispatchTask(
@@ -417,12 +419,23 @@ class Subscription(ABC):
         if floor > self._consumed_to:
             self._consumed_to = floor
         consumer = None if port is None else self._ids.get(port)
-        self._core.acked(consumer, [(0, floor), *ranges] if floor else ranges)
+        acked = [(0, floor), *ranges] if floor else ranges
+        self._core.acked(consumer, acked)
+        if (
+            self._skipped.held
+            and consumer is not None
+            and (handled := self._skipped.acknowledged(consumer, self._core.cursor_epoch, acked))
+        ):
+            durable = self._log.note_handled(self.name, handled)
         if self._task.suspended:
             self._review_grace()
         self._task.acked()
         self._notice_consumed()
         return durable
+
+    def note_skip(self, first: int, end: int) -> None:
+        """Prepares for the acknowledgements of the consumers that hold messages which are about to be skipped."""
+        self._skipped.skipping(self._core.consumers, self._core.cursor_epoch, first, end)
 
     def _check_floor(self, floor: int) -> None:
         """Raises RpcError(INVALID_ARGUMENT) if the subscription does not accept this cumulative acknowledgement."""
