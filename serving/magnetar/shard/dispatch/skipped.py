@@ -10,10 +10,9 @@ Nothing here outlasts the consumer's connection. As after any failure, its messa
 Pure: this module does no I/O.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Iterator
 
-from magnetar.shard.dispatch.dispatcher import DispatchConsumer
-from magnetar.shard.dispatch.offset_set import OffsetSet, indices
+from magnetar.shard.dispatch.offset_set import OffsetSet, first_bit
 
 Range = tuple[int, int]
 
@@ -27,13 +26,12 @@ class SkippedDeliveries:
         self.held: dict[int, OffsetSet] = {}
         self._cursor_epoch = 0
 
-    def skipping(self, consumers: Mapping[int, DispatchConsumer], cursor_epoch: int, first: int, end: int) -> None:
-        """Must be called before the offsets with first <= offset < end are acknowledged."""
+    def skipping(self, held: Iterable[tuple[int, int, int]], attached: Container[int], cursor_epoch: int) -> None:
+        """Notes the (consumer, start, bits) of the held messages that are being skipped."""
         self._follow(cursor_epoch)
-        self.held = {consumer: held for consumer, held in self.held.items() if consumer in consumers and held}
-        for consumer, state in consumers.items():
-            for start, bits in state.pending.pieces_between(first, end):
-                self.held.setdefault(consumer, OffsetSet()).add(start, bits)
+        self.held = {consumer: offsets for consumer, offsets in self.held.items() if consumer in attached}
+        for consumer, start, bits in held:
+            self.held.setdefault(consumer, OffsetSet()).add(start, bits)
 
     def acknowledged(self, consumer: int, cursor_epoch: int, ranges: Iterable[Range]) -> list[Range]:
         """Returns the skipped messages among those that the consumer acknowledges."""
@@ -42,8 +40,16 @@ class SkippedDeliveries:
         pieces = [piece for first, end in ranges for piece in held.take_range(first, end)] if held else []
         if held is not None and not held:
             del self.held[consumer]
-        return [(start + at, start + at + 1) for start, bits in pieces for at in indices(bits)]
+        return [found for piece in pieces for found in _ranges(*piece)]
 
     def _follow(self, cursor_epoch: int) -> None:
         if cursor_epoch != self._cursor_epoch:
             self.held, self._cursor_epoch = {}, cursor_epoch
+
+
+def _ranges(start: int, bits: int) -> Iterator[Range]:
+    while bits:
+        gap = first_bit(bits)
+        length = first_bit(~(bits >> gap))
+        yield start + gap, start + gap + length
+        start, bits = start + gap + length, bits >> (gap + length)

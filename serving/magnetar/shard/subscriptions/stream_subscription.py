@@ -1,7 +1,7 @@
 """A stream subscription on one shard: one active consumer receives every message in order, and the others stand by."""
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.managed_log.log import ManagedLog
@@ -11,6 +11,7 @@ from magnetar.metadata.model.records import (
 )
 from magnetar.node.rpc import RpcError, invalid_argument
 from magnetar.shard.dispatch.dispatcher import Activated, Deliver, EndReached, Notice
+from magnetar.shard.dispatch.offset_set import OffsetSet
 from magnetar.shard.dispatch.redelivery import NackedMessages
 from magnetar.shard.dispatch.stream import StreamDispatch
 from magnetar.shard.subscriptions.assignment_task import AssignmentTask
@@ -118,6 +119,13 @@ class StreamSubscription(Subscription):
             "stream subscriptions do not support negative acknowledgements: use a queue subscription "
             f"(subscription=`{self.name}`)"
         )
+
+    def _held_between(self, first: int, end: int) -> Iterator[tuple[int, int, int]]:
+        yield from super()._held_between(first, end)
+        if self._core.active is not None:
+            for start, bits in OffsetSet([(first, min(end, self._core.position))]).pieces():
+                if (unacked := self._cursor.unacked_selection(start, bits.bit_length())) is not None:
+                    yield self._core.active, start, bits & int.from_bytes(unacked, "little") if unacked else bits
 
     def _send(self, port: ConsumerPort, effect: Deliver | Notice) -> None:
         if isinstance(effect, Activated):

@@ -435,7 +435,13 @@ class Subscription(ABC):
 
     def note_skip(self, first: int, end: int) -> None:
         """Prepares for the acknowledgements of the consumers that hold messages which are about to be skipped."""
-        self._skipped.skipping(self._core.consumers, self._core.cursor_epoch, first, end)
+        self._skipped.skipping(self._held_between(first, end), self._core.consumers, self._core.cursor_epoch)
+
+    def _held_between(self, first: int, end: int) -> Iterator[tuple[int, int, int]]:
+        """Yields (consumer, start, bits) for the delivered, unacknowledged messages with first <= offset < end."""
+        for consumer, state in self._core.consumers.items():
+            for start, bits in state.pending.pieces_between(first, end):
+                yield consumer, start, bits
 
     def _check_floor(self, floor: int) -> None:
         """Raises RpcError(INVALID_ARGUMENT) if the subscription does not accept this cumulative acknowledgement."""
