@@ -23,7 +23,7 @@ sys.path.insert(0, str(Path(__file__).parent / "peers"))
 
 from performance.backlog_turns import BENCHMARK, compare
 
-from magnetar.cli.framework.command import GC_THRESHOLDS
+from magnetar.cli.main import GC_THRESHOLDS
 from magnetar.client import EARLIEST, Client, connect
 from magnetar.pipelines import Pipeline
 from magnetar.pipelines._runtime.runner import PipelineRun

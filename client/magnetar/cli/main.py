@@ -1,6 +1,7 @@
 """The entry point of the `magnetar` command, which sets up the process and exits it."""
 
 import atexit
+import gc
 import importlib
 import io
 import logging
@@ -10,12 +11,26 @@ import warnings
 from contextlib import suppress
 from typing import Any
 
+from magnetar.rpc.version import VERSION
+
 INTERRUPTED = 130
 SERVERS = ("standalone", "metadata", "bookie", "broker", "console", "gateway")
+
+GC_THRESHOLDS = (50_000, 20, 20)
+"""Makes the garbage collector run rarely, as in brokers and bookies.
+
+With Python's default thresholds and thousands of pending sends, it takes a quarter of the CPU time. In a gateway with
+thousands of waiting pulls, each full collection takes about a second.
+"""
 
 
 def main() -> None:
     """Runs the command line and exits with its exit code."""
+    if sys.argv[1:] in (["--version"], ["-V"]):
+        with suppress(OSError):  # The full command reports the error.
+            os.write(1, f"magnetar {VERSION}\n".encode())
+            return
+    gc.set_threshold(*GC_THRESHOLDS)
     _open_closed_descriptors()
     _ignore_stderr_errors()
     _escape_unencodable_output()

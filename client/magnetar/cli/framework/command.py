@@ -2,7 +2,6 @@
 
 import asyncio
 import enum
-import gc
 import os
 import signal
 import socket
@@ -42,12 +41,6 @@ UNAVAILABLE_S = 300.0
 UNAVAILABLE_PAUSE_S = 1.0
 UNAVAILABLE_NOTE_S = 3.0
 """A command that is waiting for a server prints a note after this time."""
-
-GC_THRESHOLDS = (50_000, 20, 20)
-"""Makes the garbage collector run rarely, as in brokers and bookies.
-
-With Python's default thresholds and thousands of pending sends, it takes a quarter of the CPU time.
-"""
 
 
 class Output(enum.StrEnum):
@@ -121,7 +114,6 @@ def run[T](main: Coroutine[Any, Any, T]) -> T:
 
     Ctrl-C and SIGTERM cancel the coroutine, so that it can close its producers and consumers.
     """
-    gc.set_threshold(*GC_THRESHOLDS)
     try:
         return asyncio.run(_until_terminated(main))
     except CommandFailed, BrokenPipeError:

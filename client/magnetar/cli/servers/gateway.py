@@ -3,7 +3,6 @@
 A standalone server also runs a gateway, within the server's process.
 """
 
-import gc
 import importlib
 import re
 import signal
@@ -18,7 +17,6 @@ from magnetar.cli.framework.command import (
     DEFAULT_SERVER,
     EXIT_ERROR,
     EXIT_USAGE,
-    GC_THRESHOLDS,
     Output,
     OutputOption,
     ServerOption,
@@ -97,7 +95,6 @@ def gateway(
     )  # fmt: skip
     _raise_file_limit()
     log_as_text()
-    gc.set_threshold(*GC_THRESHOLDS)  # With thousands of waiting pulls, each full collection takes about a second.
     running = GatewayServer(settings)
     try:
         addresses = running.start()
