@@ -19,6 +19,7 @@ import pytest
 
 from magnetar import client as aio
 from magnetar.client import (
+    Backoff,
     ClientClosed,
     ClusterUnavailable,
     ConsumerBusy,
@@ -373,7 +374,9 @@ def test_producers_and_workers_outlast_an_outage(server):
 
 def test_a_hook_encloses_each_handler_in_its_own_thread_or_task(app):
     events = []
-    plain, awaited = (app.queue_consumer("hooks", subscription=name) for name in ("plain", "awaited"))
+    plain, awaited = (
+        app.queue_consumer("hooks", subscription=name, redelivery=Backoff(0.1)) for name in ("plain", "awaited")
+    )
     app.producer("hooks").send(b"x")
 
     @contextmanager
@@ -500,7 +503,10 @@ def test_a_thread_keeps_its_message_and_its_client_until_a_second_signal(server,
 
 
 def test_the_ack_timeout_ends_the_wait_for_a_thread(app):
-    queue, released = app.queue_consumer("hung", subscription="work", ack_timeout=0.2), threading.Event()
+    queue, released = (
+        app.queue_consumer("hung", subscription="work", ack_timeout=0.2, redelivery=Backoff(0.1)),
+        threading.Event(),
+    )
     app.producer("hung").send(b"x")
     began = time.monotonic()
     app.run({queue: lambda message: (queue.stop(), released.wait(WAIT_S))}, grace=0)

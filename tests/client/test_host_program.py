@@ -76,7 +76,9 @@ async def test_the_ack_timeout_cancels_the_coroutine_of_a_lambda(client, jobs):
         finally:
             queue.stop()
 
-    async with client.queue_consumer("jobs", subscription="w", start=EARLIEST, ack_timeout="0.1s") as queue:
+    async with client.queue_consumer(
+        "jobs", subscription="w", start=EARLIEST, ack_timeout="0.1s", redelivery=Backoff(0.1)
+    ) as queue:
         await asyncio.wait_for(queue.run(lambda message: handle(message)), 10)
 
 

@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from magnetar.client import ClientClosed, InvalidArgument, MessageTooLarge, QueueFull
+from magnetar.client import Backoff, ClientClosed, InvalidArgument, MessageTooLarge, QueueFull
 from magnetar.client._core import portal
 from magnetar.client.sync import EARLIEST, LATEST, Batching, Client, Message, MessageId, connect
 from testing.scripted_broker import Fate, ScriptedCluster, error
@@ -191,7 +191,7 @@ def test_a_callback_cannot_close_the_client_that_calls_it(client: Client) -> Non
 def test_a_block_acknowledges_or_gives_back(cluster: ScriptedCluster, client: Client) -> None:
     with client.producer("clicks") as producer:
         producer.send_many([b"0", b"1"])
-    with client.queue_consumer("clicks", subscription="q", start=EARLIEST) as queue:
+    with client.queue_consumer("clicks", subscription="q", start=EARLIEST, redelivery=Backoff(0.1)) as queue:
         with queue.receive(timeout=5):
             pass
         message = queue.receive(timeout=5)

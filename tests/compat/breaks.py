@@ -17,9 +17,17 @@ class Edit(NamedTuple):
 
 REMOVED: dict[str, str] = {
     "*.OrderRefused*": "Write `OperationRefused`, which was another name of the same class",
+    "*(catch_up)": "Remove the argument, because a missed periodic message is always published",
     "*.run(await_returned)": "Return None from a handler whose work should outlive the message",
     "*.run(await_threads)": "Make long handlers stop by themselves, or set `ack_timeout`",
 }
 """The upgrade step for each pattern of names in the recorded API. An argument is written `FUNCTION(ARGUMENT)`."""
 
-EDITS: list[Edit] = []
+EDITS: list[Edit] = [
+    Edit(
+        "docs/clients/periodic.md",
+        'cron="30 6 * * *", timezone="Europe/Berlin", catch_up="2d"',
+        'cron="* * * * *", timezone="Europe/Berlin"',
+        "Remove `catch_up`. A new name waits for its next time",
+    ),
+]

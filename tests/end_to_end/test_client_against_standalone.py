@@ -15,6 +15,7 @@ from magnetar.client import (
     EARLIEST,
     LATEST,
     AlreadyExists,
+    Backoff,
     Batching,
     Client,
     ConsumerBusy,
@@ -156,7 +157,9 @@ async def test_a_queue_shares_gives_back_and_keeps_what_was_acknowledged(client:
     failed: set[int] = set()
 
     async def worker() -> None:
-        async with client.queue_consumer("work", subscription="q", start=EARLIEST, prefetch=10) as queue:
+        async with client.queue_consumer(
+            "work", subscription="q", start=EARLIEST, prefetch=10, redelivery=Backoff(0.1)
+        ) as queue:
             for message in await queue.receive_batch(max_messages=20, timeout=5):
                 queue.nack(message)
             while done.total() < 200:

@@ -8,6 +8,7 @@ import sys
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import aclosing, suppress
+from datetime import timedelta
 from pathlib import Path
 
 import pytest
@@ -70,6 +71,7 @@ class App:
     def __init__(self, server: str, folder: Path, client: Client) -> None:
         self.folder, self.client, self.topic = folder, client, folder.name
         self.broker = MagnetarBroker(server, topic=self.topic)
+        self.broker.register_task(lambda: None, "gated")
         self.workers: list[subprocess.Popen[bytes]] = []
         self._environment = {**os.environ, "SERVER": server, "TOPIC": self.topic}
         (folder / "tasks.py").write_text(TASKS)
@@ -146,6 +148,28 @@ async def test_a_task_whose_middleware_failed_is_delivered_again_after_the_ack_t
     await app.drained()
     assert (app.folder / "broken").exists()
     assert set(app.noted("done")) == {1}
+
+
+async def test_an_unknown_task_waits_for_newer_code_and_becomes_a_dead_letter_at_last(app: App, monkeypatch) -> None:
+    monkeypatch.setattr(integration, "UNKNOWN_TASK_DELAY_S", 0.01)
+    await app.send("refund", 1)
+    await app.send("removed", 2)
+    async with app.client.producer(app.topic) as producer:
+        await producer.send(b"in another format")
+    await app.send("gated", 3)
+    async with aclosing(app.broker.listen()) as tasks, asyncio.timeout(3 * PATIENCE_S):
+        for name in "gated", "refund":
+            task = await anext(tasks)
+            assert app.broker.formatter.loads(task.data).task_name == name
+            await task.ack()
+            app.broker.register_task(lambda: None, "refund")
+        monkeypatch.setattr(integration, "DEPLOYMENT_MAX", timedelta(0))
+        await app.send("gated", 4, deliver_after=1)
+        await (await anext(tasks)).ack()
+    await app.drained()
+    async with app.client.reader(f"{app.topic}.workers.dead", stop=LATEST) as letters:
+        reasons = sorted([one.properties["dead-letter.reason"].partition(" (")[0] async for one in letters])
+    assert reasons == ["this worker cannot parse it", "this worker does not know it"]
 
 
 async def test_a_task_and_its_retry_wait_for_their_delay(app: App) -> None:

@@ -21,7 +21,7 @@ from uuid import uuid4
 import pytest
 
 from magnetar import client as aio
-from magnetar.client import DeadLetter, sync, testing
+from magnetar.client import Backoff, DeadLetter, sync, testing
 from magnetar.runtime.extras import _command
 
 SERVER = os.environ["MAGNETAR_SERVER"]
@@ -83,7 +83,9 @@ def test_a_worker_retries_a_scheduled_message_and_stores_its_dead_letter(client,
         raise ValueError("refused")
 
     attempts = []
-    with client.queue_consumer(topic, subscription="s", dead_letter=DeadLetter(after=2)) as queue:
+    with client.queue_consumer(
+        topic, subscription="s", dead_letter=DeadLetter(after=2), redelivery=Backoff(0.1)
+    ) as queue:
         with client.producer(topic) as producer:
             producer.send_nowait(b"job", deliver_after=0.5)
         queue.run(fail)

@@ -18,6 +18,7 @@ from simulation.workload import Actor
 from magnetar.client import (
     EARLIEST,
     AlreadyExists,
+    Backoff,
     Batching,
     Client,
     ClusterUnavailable,
@@ -134,8 +135,14 @@ class Applications:
             # A former primary that has not heard of a failover creates LATE again, and must not begin later.
             return client.stream_consumer(topic, subscription=subscription, start=EARLIEST)
         if subscription == KEYED:
-            return client.queue_consumer(topic, subscription=subscription, key_ordered=True)
-        return hasten(client.queue_consumer(topic, subscription=subscription, dead_letter=DeadLetter(100, DEAD)))
+            return client.queue_consumer(
+                topic, subscription=subscription, key_ordered=True, redelivery=Backoff(0.1, 60)
+            )
+        return hasten(
+            client.queue_consumer(
+                topic, subscription=subscription, dead_letter=DeadLetter(100, DEAD), redelivery=Backoff(0.1, 60)
+            )
+        )
 
     async def consume(self, subscription: str, actor: Actor, client: Client) -> None:
         opened_s = actor.world.loop.time()

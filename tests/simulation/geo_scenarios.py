@@ -13,6 +13,7 @@ from magnetar.client import (
     EARLIEST,
     LATEST,
     AlreadyExists,
+    Backoff,
     Client,
     DeadLetter,
     MagnetarError,
@@ -246,7 +247,9 @@ async def lose_output(drill: Drill) -> None:
 
     async def give_up(client: Client) -> None:
         letters = DeadLetter(topic=OUTPUT)
-        async with client.queue_consumer(TOPIC, subscription=NAME, start=EARLIEST, dead_letter=letters) as queue:
+        async with client.queue_consumer(
+            TOPIC, subscription=NAME, start=EARLIEST, dead_letter=letters, redelivery=Backoff(0.1, 60)
+        ) as queue:
             for message in await queue.receive_batch(1, timeout=QUIET_S):
                 await queue.dead_letter(message)
 

@@ -24,6 +24,7 @@ from magnetar.client import (
     EARLIEST,
     LATEST,
     AlreadyExists,
+    Backoff,
     Batching,
     InvalidArgument,
     MagnetarError,
@@ -494,6 +495,7 @@ class Consuming:
             key_ordered=self._oracle.key_ordered,
             prefetch=prefetch,
             start=EARLIEST,
+            redelivery=Backoff(0.1, 60),
         )
 
     def _received(

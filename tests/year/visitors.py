@@ -11,7 +11,7 @@ from simulation.features.kafka import Connection
 from simulation.loop import Process
 from year.cluster import AgingCluster
 
-from magnetar.client import EARLIEST, LATEST, Client, DeadLetter
+from magnetar.client import EARLIEST, LATEST, Backoff, Client, DeadLetter
 from magnetar.gateway.core import callers
 from magnetar.gateway.core.gateway import Gateway
 from magnetar.gateway.core.leased_queue import QueueOptions
@@ -60,7 +60,7 @@ class Visitors:
 
     async def native(self, client: Client, name: str) -> None:
         async with (
-            client.queue_consumer(TOPIC, subscription=name) as consumer,
+            client.queue_consumer(TOPIC, subscription=name, redelivery=Backoff(0.1, 60)) as consumer,
             client.producer(TOPIC) as unnamed,
             client.producer(TOPIC, name=name) as named,
         ):
@@ -76,7 +76,9 @@ class Visitors:
         await client.admin.topics.create(topic, shards=1)
         await client.admin.topics.policy(topic, retention=DAY_S)
         async with (
-            client.queue_consumer(topic, subscription=name, dead_letter=DeadLetter(1)) as consumer,
+            client.queue_consumer(
+                topic, subscription=name, dead_letter=DeadLetter(1), redelivery=Backoff(0.1, 60)
+            ) as consumer,
             client.producer(topic, name=name) as producer,
         ):
             await producer.send(b"later", deliver_after=1)

@@ -193,7 +193,6 @@ class Client(OnlyAsync):
         cron: str,
         timezone: str | tzinfo = "UTC",
         properties: Mapping[str, str] | None = None,
-        catch_up: Duration = 60.0,
         schema: SchemaOf[Any] | None = None,
     ) -> Periodic:
         """Creates a periodic message, which is published while its `async with` block runs. Needs the `cron` extra.
@@ -209,8 +208,6 @@ class Client(OnlyAsync):
                 first field specifies the seconds.
             timezone: The time zone of the expression, such as "Europe/Berlin".
             properties: String key-value pairs to attach to the message.
-            catch_up: How far to look back when the block is entered, at most 6 days. The message for the last matching
-                time in this period is published, unless the topic already has it.
             schema: See `producer`.
 
         Returns:
@@ -230,7 +227,6 @@ class Client(OnlyAsync):
             cron=cron,
             timezone=timezone,
             properties=properties,
-            catch_up=catch_up,
         )
         lifetime.closer = periodic.close
         return periodic
@@ -331,8 +327,8 @@ class Client(OnlyAsync):
             by_priority: See `stream_consumer`.
             key_ordered: If true, messages with the same key are delivered in order, to one consumer at a time. The
                 subscription stores this setting, and None uses the stored one, which is false at first.
-            redelivery: The delay before a failed message is redelivered. By default it starts at 0.1 s and doubles each
-                time, up to 60 s.
+            redelivery: The delay before a failed message is redelivered. By default it starts at 5 s and doubles each
+                time, up to 10 minutes.
             dead_letter: After how many deliveries a message that keeps failing moves to a dead letter topic. None
                 disables dead lettering.
             ack_timeout: Seconds that the application has to acknowledge a message before the message is redelivered. If

@@ -15,6 +15,7 @@ import asyncio
 import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from contextlib import AsyncExitStack, suppress
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Any
 
@@ -38,6 +39,13 @@ __all__ = ["MagnetarBroker"]
 FAILED_REQUEUES_MAX = 10_000
 """Limit on remembered failures. Those of tasks that were acknowledged before they ran are never looked up."""
 
+DEPLOYMENT_MAX = timedelta(minutes=15)
+"""How long an unknown task waits for a worker with newer code, before it becomes a dead letter."""
+UNKNOWN_TASK_DELAY_S = 5.0
+
+ONLY_UNKNOWN_TASKS = DeadLetter(after=1000)
+"""The default has the highest number of attempts that is allowed."""
+
 RUN_S = BURST_S
 """A task that runs for less than this time is quick, and its acknowledgement may wait as long."""
 ACK_GAP_S = 0.001
@@ -55,6 +63,9 @@ class MagnetarBroker(AsyncBroker):
     The label `delay` postpones both the first run and the retries of `SmartRetryMiddleware`. In the `@broker.task` of a
     task that the middleware retries, it postpones only the retries.
 
+    A task that the worker does not know or cannot parse waits for a worker with newer code. It becomes a dead letter
+    15 minutes after it was published.
+
     If a middleware raises, the task is delivered again when `ack_timeout` expires or the worker exits. That timeout
     excludes the time in the buffer of `--max-prefetch`, and does not cancel the running attempt. With
     `--ack-type when_received`, a killed worker loses its running tasks.
@@ -67,7 +78,7 @@ class MagnetarBroker(AsyncBroker):
         topic: The topic that holds the tasks.
         subscription: The subscription that the workers share.
         dead_letter: After how many deliveries a task that keeps killing its workers moves to a dead letter topic. If
-            None, such a task is delivered again indefinitely.
+            None, such a task is delivered 1,000 times.
         ack_timeout: How long a task may run before it is delivered again. None means no limit.
         connection: Further arguments for `connect`, such as `token` and `ca`.
     """
@@ -86,7 +97,7 @@ class MagnetarBroker(AsyncBroker):
         self._connect = partial(connect, servers, **connection)
         self._topic = topic
         self._subscription = subscription
-        self._dead_letter = dead_letter
+        self._dead_letter = dead_letter or ONLY_UNKNOWN_TASKS
         self._ack_timeout = ack_timeout
         self._open: tuple[Client, Producer] | None = None
         self._acks = _AckCollector()
@@ -176,15 +187,33 @@ class MagnetarBroker(AsyncBroker):
         clock = asyncio.get_running_loop().time
         try:
             async for message in queue:
-                yield _task_of(message, partial(self._finish, queue, message, clock()))
+                if (problem := self._why_unknown(message)) is None:
+                    yield _task_of(message, partial(self._finish, queue, message, clock()))
+                elif datetime.now(UTC) - message.publish_time < DEPLOYMENT_MAX:
+                    log.warning("a task waits for a newer worker, because %s", problem)
+                    queue.postpone(message, UNKNOWN_TASK_DELAY_S)
+                else:
+                    log.error("a task becomes a dead letter, because %s", problem)
+                    queue.dead_letter(message, problem)
         finally:
             queue.stop()
+
+    def _why_unknown(self, message: Message) -> str | None:
+        """Returns why Taskiq would acknowledge the task without running it, or None."""
+        try:
+            task = self.formatter.loads(message.payload)
+            task.parse_labels()
+        except Exception as error:  # The formatter and its serializer are the application's.
+            return f"this worker cannot parse it (message=`{message.id}` error=`{type(error).__name__}`)"
+        if self.find_task(task.task_name) is None:
+            return f"this worker does not know it (task=`{task.task_name}`)"
+        return None
 
     async def _finish(self, queue: QueueConsumer, message: Message, received_s: float) -> None:
         """Acknowledges a task, or nacks it if it has failed to requeue itself."""
         is_kept = False
         if self._failed_requeues:
-            with suppress(Exception):  # The id is not listed, or Taskiq has already logged that it cannot parse this.
+            with suppress(KeyError):
                 del self._failed_requeues[self.formatter.loads(message.payload).task_id]
                 is_kept = True
         try:

@@ -7,7 +7,6 @@ from collections.abc import Callable, Mapping
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
-from magnetar.runtime.durations import could_mean_months
 from magnetar.runtime.policies import NEVER, PERIOD_WORDS, POLICIES, Kind
 from magnetar.text.quantities import (
     human_period,
@@ -33,11 +32,6 @@ def parse_value(name: str, text: str) -> Any:
         return parse_period(text)
     except ValueError as error:
         raise ValueError(", or ".join([str(error), *PERIOD_WORDS[kind]])) from None
-
-
-def is_ambiguous(name: str, text: str) -> bool:
-    """Returns whether the text is a period in minutes that the user may have meant as months."""
-    return POLICIES[name].kind in PERIOD_WORDS and could_mean_months(text)
 
 
 def shown_value(name: str, value: Any) -> str:

@@ -25,11 +25,6 @@ def parse_period(text: str) -> float:
     return seconds
 
 
-def minutes_warning(text: str) -> str:
-    """Returns the warning for a period that could mean months."""
-    return f"{text.strip()} means minutes, not months: write minutes as in 30m, or days as in 30d"
-
-
 def human_period(seconds: float) -> str:
     """Formats a period in the largest unit that represents it exactly. For example, 604800.0 becomes "7d"."""
     for unit, scale in (("d", 24 * 3600), ("h", 3600), ("m", 60)):

@@ -14,16 +14,16 @@ def parse_seconds(text: str) -> float | None:
     """Returns the seconds in a duration such as "90s" or "1.5 minutes", or None if the text is not a duration.
 
     Only zero needs no unit.
+
+    Raises:
+        ValueError: The unit is a capital M, which many tools read as months.
     """
     match = _DURATION.fullmatch(text)
     if match is None:
         return None
+    if match[2] == "M":
+        raise ValueError(f"{text!r} could mean months or minutes: write days as in 180d, or minutes as in 30m")
     number, unit = float(match[1]), match[2].lower()
     if unit in _SECONDS:
         return number * _SECONDS[unit]
     return 0.0 if not unit and not number else None
-
-
-def could_mean_months(text: str) -> bool:
-    """Returns whether a duration ends in a capital M, which `parse_seconds` reads as minutes."""
-    return text.rstrip().endswith("M")

@@ -16,6 +16,8 @@ _RATE = re.compile(r"([0-9]{1,15}(?:\.[0-9]{1,15})?)\s*(?:/\s*([1-9][0-9]{0,5})?
 
 def parse_message_rate(text: str) -> float | None:
     """Returns the messages per second, or None if the text is not a rate. A number alone is a rate per second."""
+    if text.rstrip().endswith("M"):  # It could mean a month.
+        return None
     found = _RATE.fullmatch(text.strip().lower())
     unit_s = None if found is None else _UNITS_S.get(found[3] or "s")
     return None if found is None or unit_s is None else float(found[1]) / (int(found[2] or 1) * unit_s)

@@ -83,15 +83,28 @@ async def test_five_instances_store_each_time_once_through_a_split(
 
 
 @pytest.mark.slow
-async def test_a_restart_publishes_only_the_last_time_within_catch_up(client: Client, clock: Clock) -> None:
+async def test_a_restart_publishes_the_last_missed_time_and_a_first_start_none(client: Client, clock: Clock) -> None:
     clock.now = NOON + HOUR / 2
+    for _ in range(2):
+        assert not await client.periodic("ticks", **HOURLY)._was_missed(NOON)
     async with client.periodic("ticks", **HOURLY):
         await clock.set(NOON + HOUR, NOON + HOUR)
     clock.now = NOON + 5.5 * HOUR
-    for restarts in (1, 2):
-        async with client.periodic("ticks", **HOURLY, catch_up="2d"):
-            await clock.set(clock.now, NOON + 5 * HOUR, restarts)
+    async with client.periodic("ticks", **HOURLY) as report:
+        await clock.set(clock.now, NOON + 5 * HOUR)
+        assert not await report._was_missed(NOON + 5 * HOUR)
     assert await stored(client) == [NOON + HOUR, NOON + 5 * HOUR]
+    changed = client.periodic("ticks", name="report", cron="15 * * * *")
+    assert not await changed._was_missed(NOON + 5.25 * HOUR)
+
+
+@pytest.mark.slow
+async def test_a_missed_time_is_published_when_the_shards_no_longer_know_the_name(client: Client, clock: Clock) -> None:
+    async with client.producer("ticks", name="periodic.report"):
+        clock.now = NOON + 24 * HOUR
+    async with client.periodic("ticks", name="report", cron="0 12 5 * *"):
+        await clock.set(clock.now, NOON)
+    assert await stored(client) == [NOON]
 
 
 @pytest.mark.slow
@@ -121,8 +134,6 @@ async def test_a_time_during_an_outage_is_published_afterwards(
 
 
 async def test_mistakes_are_reported_at_the_start_and_not_at_the_first_time(client: Client) -> None:
-    with pytest.raises(InvalidArgument, match="catch_up"):
-        client.periodic("ticks", **HOURLY, catch_up="7d")
     with pytest.raises(InvalidArgument, match="must be bytes"):
         await client.periodic("ticks", "text", **HOURLY).__aenter__()
 

@@ -11,9 +11,10 @@ from typing import Any
 import httpx
 import pytest
 
-from magnetar.client import connect
+from magnetar.client import InvalidArgument, connect, sync
 from magnetar.console.app import create_app
 from magnetar.console.data.query_cache import QueryCache
+from magnetar.pipelines._model.durations import microseconds
 from magnetar.runtime.policies import POLICIES, option_name
 from testing.console_text import HERE, forms_of, main_text
 
@@ -77,14 +78,7 @@ def test_a_policy_that_keeps_less(cli: Any) -> None:
     assert warns(cli, "cluster policy --ttl 1d --dry-run")
 
 
-def test_a_period_that_looks_like_months(cli: Any) -> None:
-    assert warns(cli, "namespaces policy a/months --ttl 6M")
-    assert not warns(cli, "namespaces policy a/months --ttl 6m")
-
-
-def preview(cli: Any, topic: str, **values: str) -> tuple[str, list[str]]:
-    """Returns the text of the console's preview of a policy, and the arguments of the command that it prints."""
-
+def submitted(cli: Any, topic: str, **values: str) -> httpx.Response:
     async def submit() -> httpx.Response:
         async with connect(cli.environment["MAGNETAR_SERVER"]) as client:
             responses = QueryCache(30)
@@ -95,7 +89,12 @@ def preview(cli: Any, topic: str, **values: str) -> tuple[str, list[str]]:
             await responses.close()
         return page
 
-    page = asyncio.run(submit())
+    return asyncio.run(submit())
+
+
+def preview(cli: Any, topic: str, **values: str) -> tuple[str, list[str]]:
+    """Returns the text of the console's preview of a policy, and the arguments of the command that it prints."""
+    page = submitted(cli, topic, **values)
     (printed,) = re.findall(r"In the terminal: <code>(.*?)</code>", page.text)
     return unescape(main_text(page)).partition("This would be the new policy.")[2], shlex.split(unescape(printed))[1:]
 
@@ -130,12 +129,27 @@ def test_all_interfaces_warn_of_a_dropping_change(cli: Any, tmp_path: Any, name:
     assert json.loads(apply(cli, file, topic, after, "--dry-run").out)["changes"] == []
 
 
-def test_no_interface_takes_months_for_minutes_silently(cli: Any, tmp_path: Any) -> None:
+def test_every_interface_refuses_a_period_that_could_mean_months(cli: Any, tmp_path: Any) -> None:
     cli.call("topics", "create", "months")
-    assert "could mean months" in apply(cli, tmp_path / "topics.json", "months", {"ttl": "6M"}).err
-    text, printed = preview(cli, "months", ttl="6M")
-    assert text.startswith(" Notice 6M means minutes, not months")
-    assert "6M means minutes, not months" in cli.call(*printed).err
+    for ran in (
+        apply(cli, tmp_path / "topics.json", "months", {"ttl": "6M"}),
+        cli.call("namespaces", "policy", "a/months", "--ttl", "6M"),
+        cli.call("produce", "months", "--message", "x", "--after", "6M"),
+    ):
+        assert ran.code != 0
+        assert "could mean months" in ran.err
+    assert "could mean months" in main_text(submitted(cli, "months", ttl="6M"))
+    with sync.connect(cli.environment["MAGNETAR_SERVER"]) as client, client.producer("months") as producer:
+        for call in (
+            lambda: client.admin.topics.policy("months", ttl="6M"),
+            lambda: producer.send(b"x", deliver_after="6M"),
+            lambda: microseconds("every", "1M"),
+        ):
+            with pytest.raises(InvalidArgument, match="could mean months"):
+                call()
+        with pytest.raises(InvalidArgument, match="a rate is"):
+            client.admin.subscriptions.limit("months", "s", rate="1000/M")
+        assert client.admin.topics.policy("months", ttl="6m").ttl.total_seconds() == 360
 
 
 def test_all_interfaces_read_forever_and_show_it_as_released_versions_do(cli: Any) -> None:

@@ -9,6 +9,7 @@ import pytest
 from magnetar.client import (
     EARLIEST,
     LATEST,
+    Backoff,
     Batching,
     Client,
     ConsumerBusy,
@@ -282,7 +283,7 @@ async def test_what_was_pickled_is_acknowledged_where_it_was_received(client: Cl
 async def test_a_message_that_is_given_back_is_delivered_again_at_once_and_counted(
     client: Client, hundred: Shard
 ) -> None:
-    async with client.queue_consumer("clicks", subscription="q", start=EARLIEST) as consumer:
+    async with client.queue_consumer("clicks", subscription="q", start=EARLIEST, redelivery=Backoff(0.1)) as consumer:
         messages = await take(consumer, 100)
         await consumer.nack(messages[7])
         again = await consumer.receive(timeout=5)
@@ -292,7 +293,7 @@ async def test_a_message_that_is_given_back_is_delivered_again_at_once_and_count
 
 
 async def test_a_block_acknowledges_or_gives_back(client: Client, hundred: Shard) -> None:
-    async with client.queue_consumer("clicks", subscription="q", start=EARLIEST) as consumer:
+    async with client.queue_consumer("clicks", subscription="q", start=EARLIEST, redelivery=Backoff(0.1)) as consumer:
         async with await consumer.receive(timeout=5):
             pass
         message = await consumer.receive(timeout=5)

@@ -13,6 +13,7 @@ import pytest
 from magnetar.client import (
     EARLIEST,
     LATEST,
+    Backoff,
     Client,
     ClientClosed,
     ConsumerStopped,
@@ -33,7 +34,7 @@ def shard(cluster: ScriptedCluster) -> Shard:
 
 @pytest.fixture
 async def queue(shard: Shard, client: Client) -> AsyncIterator[QueueConsumer]:
-    async with client.queue_consumer("jobs", subscription="w", start=EARLIEST) as queue:
+    async with client.queue_consumer("jobs", subscription="w", start=EARLIEST, redelivery=Backoff(0.1)) as queue:
         yield queue
 
 
@@ -147,7 +148,7 @@ async def test_what_is_handled_in_an_outage_is_acknowledged_or_comes_again(
     cluster: ScriptedCluster, client: Client, shard: Shard, *, fails: bool
 ) -> None:
     """No call of the worker may take the report of the outage for its own failure."""
-    async with client.queue_consumer("jobs", subscription="w", start=EARLIEST) as queue:
+    async with client.queue_consumer("jobs", subscription="w", start=EARLIEST, redelivery=Backoff(0.1)) as queue:
         await send(client, b"x")
 
         async def handle(message: Message) -> None:
@@ -171,7 +172,9 @@ async def test_with_key_order_a_key_is_handled_in_order_also_after_a_failure(
     cluster: ScriptedCluster, client: Client, shard: Shard
 ) -> None:
     done: list[bytes] = []
-    async with client.queue_consumer("jobs", subscription="k", key_ordered=True, start=EARLIEST) as queue:
+    async with client.queue_consumer(
+        "jobs", subscription="k", key_ordered=True, start=EARLIEST, redelivery=Backoff(0.1)
+    ) as queue:
         await send(client, b"open", b"deposit", b"close", key="ann")
 
         async def handle(message: Message) -> None:

@@ -97,7 +97,9 @@ async def test_a_failed_message_that_comes_again_before_the_answer_reaches_the_u
 ) -> None:
     fates = [Fate.STORE_SILENTLY]
     cluster.on_nack = lambda: fates.pop() if fates else Fate.STORE
-    async with client.queue_consumer("jobs", subscription="q", key_ordered=True, start=EARLIEST) as queue:
+    async with client.queue_consumer(
+        "jobs", subscription="q", key_ordered=True, start=EARLIEST, redelivery=Backoff(0.1)
+    ) as queue:
         queue.nack(await queue.receive(5))
         assert [(await queue.receive(5)).payload for _ in range(3)] == [b"0", b"1", b"2"]
     assert len(cluster.nacks) == 1
@@ -165,7 +167,9 @@ async def test_with_key_order_buffered_messages_do_not_pass_a_failed_one(
     cluster: ScriptedCluster, client: Client, shard: Shard
 ) -> None:
     done: list[bytes] = []
-    async with client.queue_consumer("jobs", subscription="q", key_ordered=True, start=EARLIEST) as queue:
+    async with client.queue_consumer(
+        "jobs", subscription="q", key_ordered=True, start=EARLIEST, redelivery=Backoff(0.1)
+    ) as queue:
         while len(done) < 3:
             message = await queue.receive(5)
             if message.payload == b"0" and not message.redelivery_count:
@@ -178,7 +182,9 @@ async def test_with_key_order_buffered_messages_do_not_pass_a_failed_one(
 
 async def test_with_key_order_a_copy_without_a_key_can_be_given_back(cluster: ScriptedCluster, client: Client) -> None:
     cluster.create("jobs")
-    async with client.queue_consumer("jobs", subscription="q", key_ordered=True, start=EARLIEST) as queue:
+    async with client.queue_consumer(
+        "jobs", subscription="q", key_ordered=True, start=EARLIEST, redelivery=Backoff(0.1)
+    ) as queue:
         async with client.producer("jobs") as producer:
             await producer.send(b"x")
         queue.nack((await queue.receive(5)).copy())

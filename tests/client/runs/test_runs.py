@@ -71,7 +71,9 @@ def fill(client, topic, messages=100, keys=1):
 
 
 def queue_of(client, topic, **options):
-    return client.queue_consumer(topic, subscription="s", start="earliest", **{"prefetch": 400, **options})
+    return client.queue_consumer(
+        topic, subscription="s", start="earliest", **{"prefetch": 400, "redelivery": Backoff(0.1), **options}
+    )
 
 
 def numbers(messages):

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from magnetar.client import EARLIEST, Client, ClusterUnavailable, SubscriptionNotFound, TopicNotFound
+from magnetar.client import EARLIEST, Backoff, Client, ClusterUnavailable, SubscriptionNotFound, TopicNotFound
 from magnetar.client._transport import reconnect
 from magnetar.runtime.backoff import ExponentialBackoff
 from magnetar.v1 import common_pb2
@@ -43,7 +43,7 @@ async def test_an_outage_does_not_keep_from_acknowledging(cluster: ScriptedClust
     (shard,) = cluster.create("jobs").shards.values()
     async with client.producer("jobs") as producer:
         await producer.send_many([b"0", b"1"])
-    async with client.queue_consumer("jobs", subscription="q", start=EARLIEST) as queue:
+    async with client.queue_consumer("jobs", subscription="q", start=EARLIEST, redelivery=Backoff(0.1)) as queue:
         messages = [await queue.receive(), await queue.receive()]
         cluster.on_open = lambda shard: error("UNAVAILABLE")
         with outages_reported_after(0.3, client):

@@ -162,8 +162,9 @@ async def test_a_subscription_appears_only_in_the_partitions_that_it_covers(ask,
         assert list((await ask(f"GET {ORDERS}{ending}/stats"))["subscriptions"]) == names
 
 
-async def test_deleting_needs_force_while_there_are_consumers_and_removes_the_schemas(ask, raw):
+async def test_deleting_needs_force_while_there_are_clients_and_removes_the_schemas(ask, raw):
     await raw.producer(NAME, schema=pb.Schema(type=15, name="", definition=b'\0\0\0\0\0\0\0\x0e{"type":"int"}'))
+    assert await ask(f"DELETE {ORDERS}") == 412
     await raw.ask("subscribe", topic=NAME, subscription="billing", type="SHARED", consumer_name="ann")
     described = (await ask(f"GET {ORDERS}/stats"))["subscriptions"]["billing"]
     assert (described["type"], [one["consumerName"] for one in described["consumers"]]) == ("Shared", ["ann"])

@@ -14,7 +14,7 @@ from simulation.loop import Process
 from simulation.workload import Actor
 from simulation.world import Shape
 
-from magnetar.client import EARLIEST, Client, DeadLetter
+from magnetar.client import EARLIEST, Backoff, Client, DeadLetter
 from magnetar.metadata.model.codec import encode_text
 from magnetar.placement.balancing.balance_task import ELECTION
 from magnetar.placement.cluster_view import ClusterView
@@ -69,7 +69,7 @@ class DetectionDrills(Feature):
     async def _consume(self, client: Client, number: int) -> None:
         """Holds its first messages for ever. A takeover must not use up their only delivery."""
         options = {"subscription": f"s{number}", "start": EARLIEST, "dead_letter": DeadLetter(after=1, topic=HELD)}
-        async with client, client.queue_consumer(TOPIC, **options) as queue:
+        async with client, client.queue_consumer(TOPIC, **options, redelivery=Backoff(0.1, 60)) as queue:
             async for message in queue:
                 self._received[number].add(message.payload)
                 if int(message.payload) >= KEYS:

@@ -12,7 +12,7 @@ from simulation.features.shared import QUIET_S, TOPIC, TopicFeature
 from simulation.history import Outcome, Sent
 from simulation.workload import Actor
 
-from magnetar.client import EARLIEST, Client, Producer
+from magnetar.client import EARLIEST, Backoff, Client, Producer
 from magnetar.gateway.core.leased_queue import LeasedQueue, QueueOptions
 from magnetar.gateway.core.receipts import Receipt, Subscription
 from magnetar.v1.broker_pb2 import LEASE_ACTION_ACK, LEASE_ACTION_COUNT, LEASE_ACTION_EXTEND, LEASE_ACTION_NACK
@@ -112,7 +112,7 @@ class Leases(TopicFeature):
 
     async def _nack(self, site: Site, queue: LeasedQueue, job: Job) -> None:
         job.until_s = 0.0
-        await queue.settle(LEASE_ACTION_NACK, [job.receipt], None)
+        await queue.settle(LEASE_ACTION_NACK, [job.receipt], Backoff(0.1, 60).delay_s(job.receipt.redeliveries))
 
     async def _extend(self, site: Site, queue: LeasedQueue, job: Job) -> None:
         # Each extension of a job names the same end, because concurrent requests may reach the broker in any order.

@@ -19,7 +19,7 @@ from simulation.workload import Actor, Scene
 from simulation.world import Shape
 
 from magnetar.broker import broker
-from magnetar.client import EARLIEST, LATEST, Client, MagnetarError, Message, Producer
+from magnetar.client import EARLIEST, LATEST, Backoff, Client, MagnetarError, Message, Producer
 from magnetar.managed_log.segments.cache import ReadCache
 
 TOPIC = "public/default/shared"
@@ -198,7 +198,7 @@ class Shared(TopicFeature):
         options = {"subscription": name, "start": EARLIEST, "where": self.filters.get(name)}
         if self.subscriptions[name] == "stream":
             return client.stream_consumer(TOPIC, **options)
-        return client.queue_consumer(TOPIC, **options, key_ordered=self._is_key_ordered)
+        return client.queue_consumer(TOPIC, **options, key_ordered=self._is_key_ordered, redelivery=Backoff(0.1, 60))
 
     def seen(self, site: Site, message: Message) -> Sent:
         value = None if message.deleted else message.payload

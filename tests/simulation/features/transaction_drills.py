@@ -25,6 +25,7 @@ from magnetar.broker import broker
 from magnetar.client import (
     EARLIEST,
     LATEST,
+    Backoff,
     Client,
     OperationRefused,
     Transaction,
@@ -156,7 +157,9 @@ class TransactionDrills(Feature):
         if self.kind == "stream":
             return client.stream_consumer(INPUTS, subscription="workers", start=EARLIEST)
         ordered = self.kind == "key-ordered"
-        return client.queue_consumer(INPUTS, subscription="workers", start=EARLIEST, key_ordered=ordered)
+        return client.queue_consumer(
+            INPUTS, subscription="workers", start=EARLIEST, key_ordered=ordered, redelivery=Backoff(0.1, 60)
+        )
 
     async def _work(self, actor: Actor, client: Client) -> None:
         async with self._worker(client) as consumer, client.producer(OUTPUTS) as producer:

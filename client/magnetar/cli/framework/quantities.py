@@ -5,8 +5,6 @@ from functools import wraps
 
 import typer
 
-from magnetar.cli.framework.output import note
-from magnetar.runtime.durations import could_mean_months
 from magnetar.text import policies, quantities, throttles
 from magnetar.text.quantities import BYTES_MAX as BYTES_MAX
 from magnetar.text.quantities import human_period as human_period
@@ -25,23 +23,9 @@ def _of_option[ValueT](parse: Callable[[str], ValueT]) -> Callable[[str], ValueT
     return parse_option
 
 
-def _period(text: str) -> float:
-    seconds = quantities.parse_period(text)
-    if could_mean_months(text):
-        note(f"warning: {quantities.minutes_warning(text)}")
-    return seconds
-
-
 def policy_parser(name: str) -> Callable[[str], object]:
     """Returns the parser for the option of a policy setting."""
-
-    def parse(text: str) -> object:
-        value = policies.parse_value(name, text)
-        if policies.is_ambiguous(name, text):
-            note(f"warning: {quantities.minutes_warning(text)}")
-        return value
-
-    return _of_option(parse)
+    return _of_option(lambda text: policies.parse_value(name, text))
 
 
 parse_rate = _of_option(quantities.parse_rate)
@@ -50,4 +34,4 @@ parse_traffic = _of_option(quantities.parse_traffic)
 parse_byte_limit = _of_option(quantities.parse_byte_limit)
 parse_message_limit = _of_option(quantities.parse_message_limit)
 parse_size = _of_option(quantities.parse_size)
-parse_period = _of_option(_period)
+parse_period = _of_option(quantities.parse_period)

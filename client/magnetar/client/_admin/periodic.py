@@ -12,7 +12,7 @@ so the standby discards theirs as duplicates too.
 import asyncio
 import logging
 import random
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextvars import Context
 from datetime import UTC, datetime, timedelta, tzinfo
 from types import TracebackType
@@ -21,14 +21,17 @@ from typing import Any, Self
 from magnetar.client._core.cron import Cron
 from magnetar.client._core.lifetime import Lifetime, OnlyAsync
 from magnetar.client._core.names import checked_name, full_topic
-from magnetar.client._core.text_forms import Duration, seconds_of
 from magnetar.client._senders.handoff import ThreadHandoff
-from magnetar.client.errors import ClientClosed, InvalidArgument, MagnetarError, ProducerFenced
+from magnetar.client.errors import ClientClosed, MagnetarError, ProducerFenced
+from magnetar.client.message_id import MessageId
 from magnetar.client.producer import Producer
 from magnetar.wire.names import PERIODIC_PREFIX
 
 LATE_MAX = timedelta(days=6)
 """How late a message may be published. After seven days, the topic would no longer recognize it as a duplicate."""
+
+NEW_NAME_LATE_MAX = timedelta(minutes=1)
+"""How late a message may be published if its name or its expression is new."""
 
 CLOCK_CHECKED_S = 1.0
 """The longest sleep. A single long timer would not notice that the clock was set or that the machine was suspended."""
@@ -38,6 +41,8 @@ STANDBY_DELAY_S = 5.0
 
 RETRY_FIRST_S = 0.1
 RETRY_S_MAX = 10.0
+
+_SECOND = timedelta(seconds=1)
 
 log = logging.getLogger("magnetar.client")
 
@@ -66,6 +71,9 @@ class Periodic(OnlyAsync):
     ahead, change the name. Instances with different expressions publish at the times of both, and two replicated
     clusters that cannot reach each other can each publish a message.
 
+    A starting instance publishes the most recent missed time of the last 6 days, if the name has been published before.
+    With a new name, or an expression that does not match the last published time, it looks back only one minute.
+
     During an outage, an instance logs a warning and keeps trying for up to 6 days. Each instance writes to the metadata
     store at each matching time, so a metadata outage delays the message. For intervals of a few seconds, run only a few
     instances.
@@ -90,7 +98,6 @@ class Periodic(OnlyAsync):
         cron: str,
         timezone: str | tzinfo,
         properties: Mapping[str, str] | None,
-        catch_up: Duration,
     ) -> None:
         """Validates the options. See `Client.periodic`.
 
@@ -101,10 +108,6 @@ class Periodic(OnlyAsync):
         self.name = checked_name("periodic message", name)
         self._producer_name = checked_name("producer", PERIODIC_PREFIX + name)
         self._cron = Cron(cron, timezone)
-        catch_up_s = seconds_of(catch_up)
-        if catch_up_s is None or not 0.0 <= catch_up_s <= LATE_MAX.total_seconds():
-            raise InvalidArgument(f"catch_up must be a duration from 0 to {LATE_MAX.days} days (catch_up=`{catch_up}`)")
-        self._catch_up = timedelta(seconds=catch_up_s)
         self._new_producer = new_producer
         self._lifetime = lifetime
         self._payload = payload
@@ -123,7 +126,7 @@ class Periodic(OnlyAsync):
         Raises:
             MagnetarError: A producer for the topic cannot be opened, or the message is invalid.
         """
-        since = _now() - self._catch_up
+        started = _now()
         self._lifetime.begin()
         try:
             async with self._new_producer(None) as producer:  # A producer without a name fences no other instance.
@@ -131,7 +134,7 @@ class Periodic(OnlyAsync):
         except BaseException:
             self._lifetime.end()
             raise
-        self._task = asyncio.create_task(self._run(since), name=f"periodic {self.name}", context=Context())
+        self._task = asyncio.create_task(self._run(started), name=f"periodic {self.name}", context=Context())
         self._lifetime.opened()
         return self
 
@@ -150,9 +153,15 @@ class Periodic(OnlyAsync):
         finally:
             self._lifetime.end()
 
-    async def _run(self, since: datetime) -> None:
-        """Publishes the message for the times after `since`. If several times have passed, only the last one counts."""
-        retry_s = RETRY_FIRST_S
+    async def _run(self, started: datetime) -> None:
+        """Publishes the message for each time. If several times have passed, only the last one counts."""
+        since, retry_s = started - NEW_NAME_LATE_MAX, RETRY_FIRST_S
+        latest = self._cron.last_between(started - LATE_MAX, started)
+        if latest is not None and latest <= since:
+            while (was_missed := await self._attempt(self._was_missed, latest)) is None:
+                retry_s = await _pause(retry_s)
+            if was_missed:
+                since = latest - _SECOND
         while (following := self._cron.after(since)) is not None:
             now = await _sleep_until(following)
             since = max(since, now - LATE_MAX)
@@ -161,26 +170,49 @@ class Periodic(OnlyAsync):
             if await self._publish(due):
                 since, retry_s = due, RETRY_FIRST_S
             else:
-                # The delay is random, so that the instances do not fence one another again.
-                await asyncio.sleep(random.uniform(0.0, retry_s))
-                retry_s = min(2 * retry_s, RETRY_S_MAX)
+                retry_s = await _pause(retry_s)
+
+    async def _was_missed(self, due: datetime) -> bool:
+        """Returns whether an earlier run of the program has published this name, but not for this time.
+
+        Shards forget a producer after seven days. The record of its name stays, which a monthly message needs. An
+        instance that has never published must therefore not open a producer with the name.
+        """
+        async with self._new_producer(None) as producer:
+            if not await producer._router.newest_epoch_of(self._producer_name):
+                return False
+        async with self._new_producer(self._producer_name) as producer:
+            if not (following := producer._router.next_sequence):
+                return True
+        if following > due.timestamp():
+            return False
+        # If 6:30 was changed to 7:30, today's message has been published although this expression's time has none.
+        last = datetime.fromtimestamp(following - 1, UTC)
+        return self._cron.after(last - _SECOND) == last
 
     async def _publish(self, due: datetime) -> bool:
         """Returns whether the message for this time is known to be stored."""
+        return await self._attempt(self._send, due) is not None
+
+    async def _send(self, due: datetime) -> MessageId:
+        async with self._new_producer(self._producer_name) as producer:
+            if producer._router.is_at_standby and self._waited_for != due:
+                self._waited_for = due
+                await _wait_for_primary()
+            return await producer.send(
+                self._payload,
+                key=self.name,
+                properties=self._properties,
+                event_time=due,
+                sequence=int(due.timestamp()),
+            )
+
+    async def _attempt[T](self, step: Callable[[datetime], Awaitable[T]], due: datetime) -> T | None:
+        """Returns the result of a step for this time, or None if the step has to be repeated."""
         try:
-            async with self._new_producer(self._producer_name) as producer:
-                if producer._router.is_at_standby and self._waited_for != due:
-                    self._waited_for = due
-                    await _wait_for_primary()
-                await producer.send(
-                    self._payload,
-                    key=self.name,
-                    properties=self._properties,
-                    event_time=due,
-                    sequence=int(due.timestamp()),
-                )
+            return await step(due)
         except ProducerFenced:
-            return False
+            return None
         except ClientClosed:
             raise asyncio.CancelledError from None  # The client is closing, and has closed the producer first.
         except MagnetarError as error:
@@ -188,5 +220,10 @@ class Periodic(OnlyAsync):
                 "a periodic message was not published, and will be tried again: %s (topic=`%s` name=`%s` time=`%s`)",
                 error, self.topic, self.name, due.isoformat(),
             )  # fmt: skip
-            return False
-        return True
+            return None
+
+
+async def _pause(longest_s: float) -> float:
+    """Returns the limit of the next pause. The length is random, so that instances do not fence one another again."""
+    await asyncio.sleep(random.uniform(0.0, longest_s))
+    return min(2 * longest_s, RETRY_S_MAX)

@@ -17,11 +17,14 @@ Duration: TypeAlias = float | timedelta | str
 
 
 def seconds_of(duration: object) -> float | None:
-    """Returns the seconds in a `Duration`, or None if the value is not one."""
+    """Returns the seconds in a `Duration`, or None if the value is not one. Raises InvalidArgument for "6M"."""
     if isinstance(duration, timedelta):
         return duration.total_seconds()
     if isinstance(duration, str):
-        return parse_seconds(duration)
+        try:
+            return parse_seconds(duration)
+        except ValueError as error:
+            raise InvalidArgument(str(error)) from None
     return duration if isinstance(duration, int | float) else None
 
 

@@ -34,13 +34,13 @@ class Backoff:
     """The delay before a failed message is redelivered.
 
     The delay starts at `first` seconds and doubles with each failure, up to `last` seconds. If both are 0, the message
-    is redelivered immediately.
+    is redelivered immediately. With the defaults, five attempts span 75 seconds and outlast the restart of a database.
     """
 
-    first: float = 0.1
-    last: float = 60.0
+    first: float = 5.0
+    last: float = 600.0
 
-    def __init__(self, first: Duration = 0.1, last: Duration = 60.0) -> None:
+    def __init__(self, first: Duration = 5.0, last: Duration = 600.0) -> None:
         """Takes each delay as seconds, a timedelta or a text such as "10m". Raises InvalidArgument."""
         first_s, last_s = seconds_of(first), seconds_of(last)
         if first_s is None or last_s is None or not 0.0 <= first_s <= last_s <= DELAY_S_MAX:

@@ -229,13 +229,19 @@ class Router:
 
     async def check_name(self) -> None:
         """Raises ProducerFenced if a newer producer has registered the name."""
-        if self.name and (await self._take_epoch_after(NO_EPOCH)).epoch > self.epoch:
+        if self.name and await self.newest_epoch_of(self.name) > self.epoch:
             raise ProducerFenced(
                 f"a newer producer has the same name: stop this one (producer=`{self.name}` topic=`{self._topic}`)"
             )
 
-    async def _take_epoch_after(self, newest_known: int) -> broker_pb2.RegisterProducerResponse:
-        request = broker_pb2.RegisterProducerRequest(topic=self._topic, name=self.name, newest_known=newest_known)
+    async def newest_epoch_of(self, name: str) -> int:
+        """Returns the newest epoch of a producer name in this topic, or 0 if no producer has had the name."""
+        return (await self._take_epoch_after(NO_EPOCH, name)).epoch
+
+    async def _take_epoch_after(self, newest_known: int, name: str = "") -> broker_pb2.RegisterProducerResponse:
+        request = broker_pb2.RegisterProducerRequest(
+            topic=self._topic, name=name or self.name, newest_known=newest_known
+        )
         data, timeout_s = request.SerializeToString(), self._cluster.timeout_s
         response = await self._cluster.brokers.call(BROKER_SERVICE + "RegisterProducer", data, timeout_s=timeout_s)
         return broker_pb2.RegisterProducerResponse.FromString(response)

@@ -2,7 +2,7 @@
 
 from magnetar.client._core.dead_letters import REASON, REASON_CHARACTERS_MAX, TIME, copied_properties, reason_of
 from magnetar.client._core.names import checked_filter, checked_name, checked_namespace, full_topic
-from magnetar.client._core.text_forms import Duration
+from magnetar.client._core.text_forms import Duration, seconds_of
 from magnetar.client._producer.batching import TOMBSTONE, properties_size
 from magnetar.client._producer.scheduled import AHEAD_MAX, SCHEDULED_BYTES_MAX, due_time_us, scheduled_properties
 from magnetar.client._producer.validation import (
@@ -38,5 +38,6 @@ __all__ = [
     "properties_size",
     "reason_of",
     "scheduled_properties",
+    "seconds_of",
     "too_large",
 ]

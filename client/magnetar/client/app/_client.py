@@ -14,7 +14,6 @@ from magnetar.client._consumer.worker_group import WorkerGroup
 from magnetar.client._consumer.worker_task import Around
 from magnetar.client._core.lifetime import checked_timeout
 from magnetar.client._core.names import checked_name, full_topic
-from magnetar.client._fetcher.nacks import Backoff
 from magnetar.client._producer.batching import Batching
 from magnetar.client._transport.contexts import PathLike
 from magnetar.client._transport.credentials import TokenLike
@@ -86,12 +85,9 @@ class SharedClient:
     ) -> SharedQueueConsumer[ValueT]:
         """Declares a queue consumer for `run`. See `magnetar.client.Client.queue_consumer` for the options.
 
-        Two defaults differ. A new subscription starts at EARLIEST, so that its first worker gets the stored jobs. With
-        `dead_letter`, retries wait 5 s to 10 min, so that a short outage of a database does not use up the attempts.
+        A new subscription starts at EARLIEST, so that its first worker gets the stored jobs.
         """
         inspect.signature(sync.Client.queue_consumer).bind(self, topic, subscription=subscription, **options)
-        if options.get("dead_letter") is not None:
-            options.setdefault("redelivery", Backoff(5, 600))
         options |= {"schema": schema, "start": start}
         return SharedQueueConsumer(self._connection, topic, checked_name("subscription", subscription), options)
 

@@ -143,7 +143,6 @@ class Client(OnlyBlocking):
         cron: str,
         timezone: str | tzinfo = "UTC",
         properties: Mapping[str, str] | None = None,
-        catch_up: Duration = 60.0,
         schema: SchemaOf[Any] | None = None,
     ) -> Periodic:
         """Creates a periodic message to use in a `with` block. See `magnetar.client.Client.periodic`."""
@@ -154,7 +153,6 @@ class Client(OnlyBlocking):
             cron=cron,
             timezone=timezone,
             properties=properties,
-            catch_up=catch_up,
             schema=schema,
         )
         return exported(Periodic)(self._portal, inner)

@@ -44,8 +44,13 @@ else:
 __all__ = ["MagnetarBackend"]
 
 SUBSCRIPTION = "tasks"
-OPTIONS = {"TOPIC_PREFIX": "tasks.", "OUTBOX": DEFAULT_DB_ALIAS, "ATTEMPTS": 1, "RETRY_DELAY": 10.0, "TIMEOUT": None}
-RETRY_DELAY_S_MAX = 3600.0
+OPTIONS = {
+    "TOPIC_PREFIX": "tasks.",
+    "OUTBOX": DEFAULT_DB_ALIAS,
+    "ATTEMPTS": 1,
+    "RETRY_DELAY": Backoff().first,
+    "TIMEOUT": None,
+}
 DEPLOYMENT_MAX = timedelta(minutes=15)
 """How long a task that cannot be imported waits for a worker with newer code, before it fails."""
 UNKNOWN_TASK_DELAY_S = 5.0
@@ -61,7 +66,7 @@ class MagnetarBackend(BaseTaskBackend):  # type: ignore[misc]
     - OUTBOX: The alias of the database in whose transactions tasks are enqueued. None sends them directly.
     - TOPIC_PREFIX: The text before a queue's name in the name of its topic.
     - ATTEMPTS: How often a task that raises an exception is run.
-    - RETRY_DELAY: Seconds before the second attempt. The delay doubles with each attempt, up to an hour.
+    - RETRY_DELAY: Seconds before the second attempt. The delay doubles with each attempt, up to 10 minutes.
     - TIMEOUT: Seconds after which an attempt fails. A coroutine is cancelled, but a plain function keeps running.
     """
 
@@ -123,7 +128,7 @@ class MagnetarBackend(BaseTaskBackend):  # type: ignore[misc]
         delay_s = self._options["RETRY_DELAY"]
         options: dict[str, Any] = {
             "dead_letter": DeadLetter(after=self._options["ATTEMPTS"]),
-            "redelivery": Backoff(delay_s, max(delay_s, RETRY_DELAY_S_MAX)),
+            "redelivery": Backoff(delay_s, max(delay_s, Backoff().last)),
             "ack_timeout": self._timeout_s,
         }
         consumers: dict[str, SharedQueueConsumer[Any]] = {

@@ -5,8 +5,8 @@ Pure: this module does no I/O.
 
 from datetime import timedelta
 
+from magnetar.client._tooling.values import seconds_of
 from magnetar.client.errors import InvalidArgument
-from magnetar.runtime.durations import parse_seconds
 
 _MICROSECOND = timedelta(microseconds=1)
 
@@ -15,7 +15,7 @@ def microseconds(what: str, duration: str | timedelta) -> int:
     """Converts a duration to microseconds. Raises InvalidArgument, with `what` as the name of the argument."""
     if isinstance(duration, timedelta):
         found = duration // _MICROSECOND
-    elif isinstance(duration, str) and (seconds := parse_seconds(duration)) is not None:
+    elif isinstance(duration, str) and (seconds := seconds_of(duration)) is not None:
         found = round(seconds * 1_000_000)
     else:
         raise InvalidArgument(

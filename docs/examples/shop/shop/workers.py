@@ -1,14 +1,12 @@
 from django.db import transaction
 
-from magnetar.client import Backoff, DeadLetter
+from magnetar.client import DeadLetter
 from magnetar.integrations.django import client, worker
 from shop.events import OrderPlaced
 from shop.models import Invoice
 from shop.tasks import send_invoice
 
-billing = client.queue_consumer(
-    "orders", subscription="billing", schema=OrderPlaced, redelivery=Backoff("5s", "10m"), dead_letter=DeadLetter(10)
-)
+billing = client.queue_consumer("orders", subscription="billing", schema=OrderPlaced, dead_letter=DeadLetter(10))
 
 
 @worker(billing)

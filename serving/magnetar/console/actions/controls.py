@@ -6,10 +6,9 @@ from magnetar.client import Client, SubscriptionControls
 from magnetar.console.actions.action import Changes, Outcome, PageChange, notes, whole_number
 from magnetar.console.widgets.form import FormField, Values
 from magnetar.console.widgets.page import Cell, Section, command, number, short, subscription_path
-from magnetar.runtime.durations import could_mean_months
 from magnetar.runtime.message_rates import message_rate_text
 from magnetar.text.controls import pause_end
-from magnetar.text.quantities import minutes_warning, parse_period
+from magnetar.text.quantities import parse_period
 
 _PAUSE = [FormField("for", "duration", hint="such as 10m, or nothing to pause until you resume")]
 _LIMITS = [
@@ -35,11 +34,10 @@ async def _pause(client: Client, topic: str, name: str, values: Values, dry_run:
     duration = parse_period(period) if period else None
     controls = await client.admin.subscriptions.pause(topic, name, duration=duration, dry_run=dry_run)
     assert controls.paused is not None
-    warnings = [*controls.notices, *([minutes_warning(period)] if could_mean_months(period) else [])]
     return Outcome(
         f"{name} {'would be' if dry_run else 'is'} paused {pause_end(controls.paused)}",
-        "Pause despite the warning" if warnings else "Pause subscription",
-        remarks=notes(warnings),
+        "Pause despite the warning" if controls.notices else "Pause subscription",
+        remarks=notes(controls.notices),
         command=command("subscriptions", "pause", short(topic), name, *(("--for", period) if period else ())),
     )
 

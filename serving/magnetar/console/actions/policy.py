@@ -9,8 +9,7 @@ from magnetar.console.actions.action import Outcome, PageChange, notes
 from magnetar.console.widgets.form import FormField, Values
 from magnetar.console.widgets.page import Cell, Section, command, short
 from magnetar.runtime.policies import POLICIES, Kind, PolicySetting, changes_cleanup, drops_backlog, option_name
-from magnetar.text.policies import is_ambiguous, parse_value, shortfall_text, shown_value
-from magnetar.text.quantities import minutes_warning
+from magnetar.text.policies import parse_value, shortfall_text, shown_value
 
 UNSET = "unset"
 _COLUMNS = "setting", "value", "source"
@@ -39,7 +38,7 @@ async def _run(client: Client, topic: str, values: Values, dry_run: bool) -> Out
         current = Section("", _COLUMNS, [_row(name, before) for name in POLICIES])
         return Outcome("This is the current policy", "", [current], command=command("topics", "policy", short(topic)))
     after = await client.admin.topics.policy(topic, unset=unset, dry_run=dry_run, **given)
-    warnings = [minutes_warning(text) for name, text in typed.items() if is_ambiguous(name, text)]
+    warnings = []
     if dropping := await keys_to_warn_of(client.admin, "topic", topic, before, after):
         labels = " and ".join(POLICIES[name].label for name in dropping)
         warnings.append(f"The change of {labels} can drop messages of {short(topic)}")

@@ -79,7 +79,7 @@ PULL = (
 )  # fmt: skip
 NACK = (
     Parameter(
-        "delay", "number", "Seconds until redelivery. By default 0.1, doubling with each delivery, up to 60.",
+        "delay", "number", "Seconds until redelivery. By default 5, doubling with each delivery, up to 600.",
         None, 0, DURATION_S_MAX,
     ),
 )  # fmt: skip

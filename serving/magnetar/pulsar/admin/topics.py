@@ -82,7 +82,7 @@ async def delete(call: Call, *, is_partitioned: bool = False) -> None:
             raise HttpProblem(f"the topic may have consumers: close them, or pass force=true (topic=`{topic}`)")
         shards = await bounded_map(call.ask_owner, partition_shards(await call.record()))
         if any(one.traffic.producers for one in shards):
-            call.warn("the topic is deleted although it has producers, which may create it again")
+            raise HttpProblem(f"the topic has producers: close them, or pass force=true (topic=`{topic}`)")
     await delete_with_schemas(call, [topic])
 
 

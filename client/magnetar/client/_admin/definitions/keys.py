@@ -6,7 +6,7 @@ from datetime import timedelta
 from typing import Any
 
 from magnetar.client._admin.policies import ENCODINGS, PolicyDescription
-from magnetar.runtime.durations import could_mean_months, parse_seconds
+from magnetar.runtime.durations import parse_seconds
 from magnetar.runtime.policies import FOREVER, NEVER, PERIOD_WORDS, POLICIES, Kind
 from magnetar.runtime.sizes import parse_size, parse_traffic
 
@@ -37,8 +37,6 @@ def _period(words: Mapping[str, timedelta | str]) -> Form:
             raise ValueError(
                 f'{value!r} is not a period: use a number with a unit, such as "90s", "36h" or "7d"{others}'
             )
-        if could_mean_months(str(value)):
-            raise ValueError(f'{value!r} could mean months or minutes: write days as in "30d", or minutes as in "30m"')
         return seconds
 
     # Clients of 0.3.0 cannot read FOREVER, and scripts compare an export with an earlier one.
