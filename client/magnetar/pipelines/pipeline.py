@@ -1,5 +1,11 @@
 """The API with which users declare a pipeline and its steps.
 
+Whether a query reads a topic as a table or as a stream is decided here, by the first rule that applies:
+
+1. `table` or `stream` has declared the topic.
+2. It is a table if its name has dots, or if it receives the changing results of an earlier query.
+3. It is a table if the cluster says so. The steps are planned without a server, and again once a run knows that.
+
 Pure: this module does no I/O.
 """
 
@@ -7,7 +13,7 @@ import inspect
 import os
 import re
 from annotationlib import Format
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from copy import copy
 from dataclasses import replace
 from datetime import timedelta
@@ -19,16 +25,7 @@ from magnetar.pipelines._model.durations import microseconds
 from magnetar.pipelines._model.event_time import SECOND_US, WindowSize
 from magnetar.pipelines._model.sql.call_sites import CallSite, call_sites
 from magnetar.pipelines._model.sql.window_options import check_streams, session_of, window_size
-from magnetar.pipelines._model.steps import (
-    LATE,
-    EachStep,
-    Errors,
-    Function,
-    SqlStep,
-    StreamInput,
-    TableInput,
-    Unmatched,
-)
+from magnetar.pipelines._model.steps import LATE, EachStep, Errors, Function, SqlStep, StreamInput, TableInput
 from magnetar.pipelines.sinks import Sink, can_delete, can_take_key, checked_key, key_columns
 from magnetar.wire.names import NAME_LENGTH_MAX, TopicName
 
@@ -74,6 +71,12 @@ class Pipeline:
         """Inputs declared by `stream` and `table`, or read by a query. Keys are lowercase because SQL ignores case."""
         self._mirrored: set[str] = set()
         """The undeclared topics that queries read as tables, because their names have dots."""
+        self._undeclared: set[str] = set()
+        """The keys of `_inputs` that queries have added, other than dotted names."""
+        self._cluster_tables: set[str] = set()
+        """The topics that are tables according to the cluster."""
+        self._additions: list[Callable[[Pipeline], None]] = []
+        """For each step, the function that plans it and adds it to a pipeline."""
         self._views: dict[str, str] = {}
         self._python_functions: dict[str, PythonFunction] = {}
         self._call_sites: dict[str, Sequence[CallSite]] = {}
@@ -139,6 +142,28 @@ class Pipeline:
         dead = [self.dead_letters_of(topic) for topic in step.topics] if has_dead else []
         return dead if step.target is None or step.target in self.sinks else [step.target, *dead]
 
+    def _plan_with(self, tables: Collection[str]) -> None:
+        """Plans the steps again, now that these topics are known to be tables. Raises InvalidArgument."""
+        if {*tables} == self._cluster_tables:
+            return
+        new = copy(self)
+        new.steps, new.sinks, new._undeclared, new._cluster_tables = [], {}, set(), {*tables}
+        new._inputs = {name: one for name, one in self._inputs.items() if name not in self._undeclared}
+        for add, step in zip(self._additions, self.steps, strict=True):
+            try:
+                add(new)
+            except InvalidArgument as error:
+                if not (found := [one for one in step.topics if one in tables and one not in self._declared]):
+                    raise
+                raise InvalidArgument(
+                    f"{found[0]} is a table, whose changes a query sees as rows only if stream() declares it: {error}"
+                ) from None
+        vars(self).update(vars(new))
+
+    def _register(self, add: Callable[[Pipeline], None]) -> None:
+        add(self)
+        self._additions.append(add)
+
     def _target(self, to: str | Sink | None) -> str | None:
         """Returns the name of a target in the pipeline's state, and registers a sink. Raises InvalidArgument."""
         if to is None:
@@ -170,6 +195,8 @@ class Pipeline:
         message_columns: Sequence[str] = (),
     ) -> None:
         """Declares how queries see a topic as a stream. A topic that is read with the defaults needs no declaration.
+
+        For a compacted or mirrored topic, this asks for the table's history: each stored change is a row.
 
         Queries see the `time` column as a TIMESTAMP in UTC, unless its schema or declaration makes it a TIMESTAMPTZ.
 
@@ -208,7 +235,7 @@ class Pipeline:
     ) -> None:
         """Declares a topic as a table, in which queries see the newest row of each key.
 
-        A message with an empty payload deletes its key.
+        A compacted or mirrored topic is a table without a declaration. A message with an empty payload deletes its key.
 
         With `key="id"`, the message key of a deletion must be the value of that column, such as `7` or `{"id": 7}`.
         `magnetar run` reports the first deletion that matches no row.
@@ -332,10 +359,7 @@ class Pipeline:
         timezone: str | None = None,
         session: str | timedelta | None = None,
         per: str | Sequence[str] | None = None,
-        unmatched: Unmatched | None = None,
-        append_only: bool = False,
         strict: bool = False,
-        keep_key: bool = False,
         keep_properties: bool = False,
     ) -> None:
         """Adds a step that publishes the results of a query.
@@ -355,9 +379,9 @@ class Pipeline:
             over: The length of a window. Must be a multiple of `every`, which is the default.
             within: For each stream name, how long before and after a window the stream's rows are visible. Required for
                 all streams of the query except one.
-            key: The column whose value becomes the key of a result. By default, results have no key and stay in order.
-                A running query may have several key columns, and by default is keyed by its groups, its partitions or
-                the primary key of its table.
+            key: The column whose value becomes the key of a result. By default, a result has the key of its input
+                message, or no key if it belongs to a window. A running query may have several key columns, and by
+                default is keyed by its groups, its partitions or the key of its table.
             name: The name of the step. Defaults to the name of the target.
             errors: What happens to a row for which the query fails, or whose result the target cannot accept. "stop"
                 ends the run. "dead-letter" sends the row to the topic `<stream>.<pipeline>.dead`, and is allowed only
@@ -366,27 +390,26 @@ class Pipeline:
             timezone: The time zone, such as "Europe/Berlin", at whose midnight windows of days, weeks or months begin.
             session: The longest pause between two rows of a session window. The query runs once for each session.
             per: The column or columns, such as "user_id", that group the rows. Each group has its own sessions.
-            unmatched: What a keyed copy of a stream does with a row that has no result, for example because of WHERE.
-                "delete" deletes its key, and "keep" leaves the key's earlier result. The default keeps and reports it.
-            append_only: Whether a query that combines rows is meant to ignore the deletions in its streams, and to
-                count each update as a new row. Otherwise it reports that.
             strict: Whether a valid row of a topic with a schema stops the run if it does not fit its column.
-            keep_key: Whether a result has the key of its input message. Deletions are then passed on too.
             keep_properties: Whether a result has the properties of its input message.
 
         Raises:
             InvalidArgument: The query or another argument is not valid, or the step conflicts with another step.
         """
         query = _without_tumble(query, has_windows=bool(every or session))
-        step = self._sql_step(query, to, name, within or {}, errors)
-        step, size = self._with_inputs(step), window_size(every, over, timezone)
-        if size is not None and step.tables and not step.streams and not step.histories:
-            step, size = self._with_table_windows(step, size), None
-        step = _with_windows(step, size, session, per)
-        step = self._with_unmatched(self._with_key(self._with_views(step), key, ttl), unmatched)
-        step = _with_flags(step, append_only=append_only, strict=strict)
-        self._add(self._keeping(step, key=keep_key, properties=keep_properties))
-        self._inputs |= {one.name.lower(): one for one in step.inputs}
+
+        def add(pipeline: Pipeline) -> None:
+            step = pipeline._with_inputs(pipeline._sql_step(query, to, name, within or {}, errors))
+            size = window_size(every, over, timezone)
+            if size is not None and step.tables and not step.streams and not step.histories:
+                step, size = pipeline._with_table_windows(step, size), None
+            step = pipeline._with_key(pipeline._with_views(_with_windows(step, size, session, per)), key, ttl)
+            step = _with_flags(step, strict=strict)
+            pipeline._add(pipeline._with_deletions(step, keep_properties=keep_properties))
+            pipeline._undeclared |= {one.name.lower() for one in step.inputs} - pipeline._inputs.keys()
+            pipeline._inputs |= {one.name.lower(): one for one in step.inputs}
+
+        self._register(add)
 
     def _sql_step(
         self, query: str, to: str | Sink, name: str | None, within: Mapping[str, str | timedelta], errors: Errors
@@ -403,16 +426,43 @@ class Pipeline:
             checked_name("step", name), query, target, None, (), (), within_us=around, errors=_errors(errors)
         )
 
-    def _keeping(self, step: SqlStep, *, key: bool, properties: bool) -> SqlStep:
-        """Completes a step with the parts of its input messages that results keep. Raises InvalidArgument."""
-        if (key or properties) and (step.is_running or step.every_us or step.target in self.sinks):
+    def _with_deletions(self, step: SqlStep, *, keep_properties: bool) -> SqlStep:
+        """Completes a step with what it does with the keys and deletions of its streams. Raises InvalidArgument."""
+        from magnetar.pipelines._model.sql.syntax import may_drop_rows
+
+        sink = self.sinks.get(step.target)
+        if keep_properties and (step.combines_rows or sink is not None):
             raise InvalidArgument(
-                "keep_key= and keep_properties= apply only to a query that handles each row of a stream by itself and "
-                "writes to a topic: pass message_columns= to stream() or table(), and select _key or _properties"
+                "keep_properties= applies only to a query that handles each row of a stream by itself and writes to a "
+                "topic: pass message_columns= to stream() or table(), and select _properties"
             )
-        if key and step.key is not None:
-            raise InvalidArgument("keep_key= and key= both set the key of a result: pass only one")
-        return replace(step, keeps_key=key, keeps_properties=properties)
+        changes = [one for one in step.streams if self._has_changes(one.topic)]
+        if not step.combines_rows:
+            deletes = changes and (sink is None or can_delete(sink)) and may_drop_rows(step.query)
+            return replace(
+                step, keeps_key=sink is None and step.key is None, keeps_properties=keep_properties,
+                deletes_unmatched=tuple(one.name for one in changes if deletes),
+            )  # fmt: skip
+        declared = self._inputs.keys() - self._undeclared
+        assumed = [one for one in step.streams if one.name.lower() not in declared]
+        for one in (one for one in assumed if one in changes):
+            raise InvalidArgument(
+                f"{one.name} gets a result for each change of a table, and these may be events or replace each other: "
+                f"declare it with stream() to count them all, or with table() (step=`{step.name}`)"
+            )
+        return replace(step, assumes_events=tuple(one.topic for one in assumed))
+
+    def _is_table(self, topic: str) -> bool:
+        return topic in self._cluster_tables or any(step.is_changing and step.target == topic for step in self.queries)
+
+    def _has_changes(self, topic: str) -> bool:
+        """Returns whether a topic is a table, or gets results for each change of one."""
+        declared = (one.topic for one in self._inputs.values() if isinstance(one, TableInput))
+        if self._is_table(topic) or topic in declared:
+            return True
+        read = [step.topic for step in self.functions if step.target == topic]
+        read += [one.topic for it in self.queries if it.target == topic and not it.combines_rows for one in it.streams]
+        return any(map(self._has_changes, read))
 
     def _without_dotted_names(self, query: str) -> str:
         from magnetar.pipelines._model.sql.dotted_names import without_dotted_names
@@ -510,21 +560,6 @@ class Pipeline:
             raise InvalidArgument("ttl= must be longer than zero: leave it out to keep all keys")
         return replace(step, is_running=True, is_changing=is_changing, keys=key_columns(keys), ttl_us=ttl_us)
 
-    def _with_unmatched(self, step: SqlStep, unmatched: Unmatched | None) -> SqlStep:
-        if unmatched is None:
-            return step
-        if unmatched not in ("delete", "keep"):
-            raise InvalidArgument(f'unmatched= must be "delete" or "keep" (unmatched=`{unmatched}`)')
-        if step.is_running or step.every_us:
-            raise InvalidArgument("unmatched= applies only to a query that handles each row of a stream by itself")
-        sink = self.sinks.get(step.target)
-        if unmatched == "delete" and not (step.key if sink is None else can_delete(sink)):
-            raise InvalidArgument(
-                f'unmatched="delete" needs a key: pass key= to the table, or to the query if it writes to a topic '
-                f"(target=`{step.target}`)"
-            )
-        return replace(step, unmatched=unmatched)
-
     def _check_key(self, target: str | None, key: str | Sequence[str] | None) -> None:
         """Raises InvalidArgument if the key of a step would have no effect."""
         if key is not None and target in self.sinks and self.sinks[target].key != key:
@@ -557,12 +592,11 @@ class Pipeline:
                 )
 
     def _input(self, name: str) -> StreamInput | TableInput:
-        """Returns the input that a name in a query refers to. The changing results of an earlier step are a table."""
+        """Returns the input that a name in a query refers to."""
         if (known := self._inputs.get(name.lower())) is not None:
             return known
         topic = full_topic(name)
-        is_table = any(step.is_changing and step.target == topic for step in self.queries)
-        return TableInput(name, topic) if is_table else StreamInput(name, topic)
+        return TableInput(name, topic) if self._is_table(topic) else StreamInput(name, topic)
 
     def _history(self, name: str) -> TableInput | None:
         """Returns the table whose version history a `<table>_history` name refers to, or None for other names."""
@@ -620,10 +654,9 @@ class Pipeline:
             raise InvalidArgument("keep_properties= applies only to a function that writes to a topic")
 
         def declare(function: FunctionT) -> FunctionT:
-            step = _step_name(name, function)
-            self._add(
-                EachStep(step, topic, target, key, errors, function, _takes_state(function), typed, keep_properties)
-            )
+            own = _step_name(name, function)
+            step = EachStep(own, topic, target, key, errors, function, _takes_state(function), typed, keep_properties)
+            self._register(lambda pipeline: pipeline._add(replace(step, target=pipeline._target(to))))
             return function
 
         return declare
@@ -640,10 +673,10 @@ class Pipeline:
                 f"(step=`{step.name}` topic=`{topic}`)"
             )
         for other in (one for one in self.steps if one.target == step.target and {*one.topics} & {*step.topics}):
-            if any(isinstance(one, SqlStep) and one.unmatched == "delete" for one in (step, other)):
+            if any(isinstance(one, SqlStep) and one.deletes_unmatched for one in (step, other)):
                 raise InvalidArgument(
-                    'unmatched="delete" would delete the results of another step with the same input and target: '
-                    f"combine the steps in one query (steps=`{other.name}, {step.name}`)"
+                    "a query deletes the rows of a table that do not match it, which may be the results of another "
+                    f"step with the same target: combine the steps in one query (steps=`{other.name}, {step.name}`)"
                 )
         writers = [one for one in (*self.steps, step) if one.target == step.target]
         is_shared = len(writers) > 1 and step.target in self.sinks
@@ -660,12 +693,10 @@ def _place(sink: str) -> str:
     return sink.rstrip("/") if "://" in path else f"{kind}:{os.path.realpath(path)}"
 
 
-def _with_flags(step: SqlStep, *, append_only: bool, strict: bool) -> SqlStep:
-    if append_only and not ((step.is_running or step.every_us) and step.streams):
-        raise InvalidArgument("append_only= applies only to a query that combines the rows of streams")
+def _with_flags(step: SqlStep, *, strict: bool) -> SqlStep:
     if strict and step.errors != "stop":
         raise InvalidArgument('strict=True stops at the rows that errors="dead-letter" skips: pass only one')
-    return replace(step, is_append_only=append_only, is_strict=strict)
+    return replace(step, is_strict=strict)
 
 
 def _without_tumble(query: str, *, has_windows: bool = False) -> str:

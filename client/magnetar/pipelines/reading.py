@@ -30,6 +30,7 @@ _ARGUMENTS = {
     "--column": "columns=",
     "--memory": "memory=",
     "--table": "tables=",
+    "--stream": "streams=",
     "--from": "start=",
 }
 
@@ -38,7 +39,7 @@ def read_table(
     topic: str,
     *,
     start: Start = EARLIEST,
-    by_key: bool = False,
+    by_key: bool | None = None,
     message_columns: bool = False,
     columns: Mapping[str, str] | None = None,
     skip_invalid: bool = False,
@@ -54,14 +55,15 @@ def read_table(
     Args:
         topic: The topic to read.
         start: Where to start, as for a reader: EARLIEST, a time, or the first offset of each shard.
-        by_key: Whether to return only the newest row of each message key, without the deleted keys.
+        by_key: Whether to return only the newest row of each message key, without the deleted keys. That is the
+            default for a compacted or mirrored topic, whose stored history False returns.
         message_columns: Whether to add the columns `_key`, `_publish_time`, `_event_time`, `_shard` and `_offset`.
         columns: DuckDB types by column name, for the columns whose types should not be inferred.
         skip_invalid: Whether a message that cannot be a row is left out with a warning, instead of raising an error.
         client: An open blocking client, or the shared client. By default, the call opens its own.
 
     Returns:
-        The rows, in the order of their offsets within each shard unless `by_key` is set. Columns that
+        The rows, in the order of their offsets within each shard unless they are read by key. Columns that
         `write_table` has published have their original types.
 
     Raises:
@@ -71,9 +73,16 @@ def read_table(
     """
     full_topic(topic)
     added = "".join(f", {OWN}{name[1:]} AS {name}" for name in USUAL if message_columns)
-    query, tables = f"SELECT *{added} FROM {quoted(topic)}", [topic] if by_key else []
+    tables, streams = [topic] if by_key else [], [topic] if by_key is False else []
     with blocking_client(client) as opened:
-        table = read_sql(query, start=start, tables=tables, columns=columns, skip_invalid=skip_invalid, client=opened)
+        try:
+            table = read_sql(
+                f"SELECT *{added} FROM {quoted(topic)}", start=start, tables=tables, streams=streams, columns=columns,
+                skip_invalid=skip_invalid, client=opened,
+            )  # fmt: skip
+        except MagnetarError as error:
+            error.args = (str(error).replace("streams=", "by_key=False"),)
+            raise
         with suppress(NotAuthorized, OperationRefused):
             if newest := portal_of(opened).run(newest_schema(asyncio_client_of(opened), full_topic(topic))):
                 return with_original_types(table, newest[0])
@@ -85,6 +94,7 @@ def read_sql(
     *,
     start: Start = EARLIEST,
     tables: Sequence[str] = (),
+    streams: Sequence[str] = (),
     columns: Mapping[str, str] | None = None,
     skip_invalid: bool = False,
     memory: str | None = None,
@@ -97,8 +107,10 @@ def read_sql(
 
     Args:
         query: A SELECT statement in DuckDB's dialect. Its table names refer to topics.
-        start: See `read_table`. It does not apply to `tables`.
-        tables: The topics of which the query sees only the newest row of each message key.
+        start: See `read_table`. It does not apply to tables.
+        tables: The topics of which the query sees only the newest row of each message key, as it does by default for
+            compacted and mirrored topics.
+        streams: The compacted or mirrored topics of which it sees every stored row instead.
         columns: See `read_table`. If the query reads several topics, write each name as `topic.column`.
         skip_invalid: See `read_table`.
         memory: The memory limit of the query, such as "2GB". The default is a quarter of the machine's memory.
@@ -113,8 +125,8 @@ def read_sql(
         MagnetarError: A message cannot be a row, or a topic could not be read.
     """
     remarks: list[str] = []
-    by_key = [tables] if isinstance(tables, str) else tables
-    options = QueryOptions(start, by_key, columns or {}, skip_invalid, memory, remarks.append)
+    by_key, history = ([one] if isinstance(one, str) else one for one in (tables, streams))
+    options = QueryOptions(start, by_key, columns or {}, skip_invalid, memory, remarks.append, streams=history)
     try:
         with blocking_client(client) as opened:
             table = _result(opened, query, options)

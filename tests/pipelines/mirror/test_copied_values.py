@@ -190,7 +190,7 @@ async def test_a_copy_stops_if_a_policy_ignores_its_deletions(shop, action):
     assert shop.sql("TABLE c") == [(2,)]
 
 
-@pytest.mark.parametrize("remedy", ["table", "append_only"])
+@pytest.mark.parametrize("remedy", ["table", "history"])
 async def test_an_aggregate_follows_a_mirrored_deletion_only_in_a_table(shop, remedy):
     shop.sql("CREATE TABLE t (id int PRIMARY KEY, n int); INSERT INTO t VALUES (1, 1), (2, 2)")
     await shop.copy(sink := Postgres(shop.dsn, "c", key="id"), query := "SELECT 1 AS id, sum(n) AS n FROM t")
@@ -203,18 +203,5 @@ async def test_an_aggregate_follows_a_mirrored_deletion_only_in_a_table(shop, re
         pipeline.sql(query, to=sink)
         await PipelineRun(shop.client, pipeline, wait=False).run()
     else:
-        await shop.copy(sink, query, append_only=True)
+        await shop.copy(sink, query)
     assert shop.sql("TABLE c") == [(1, 5 if remedy == "table" else 7)]
-
-
-async def test_a_run_reports_policies_that_may_hide_rows_and_an_aggregate_of_changes(shop):
-    shop.sql(f"""
-        CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1); CREATE TABLE c (LIKE t INCLUDING ALL);
-        CREATE ROLE tenant LOGIN; GRANT ALL ON SCHEMA {shop.name} TO tenant; GRANT ALL ON c TO tenant;
-        ALTER TABLE c ENABLE ROW LEVEL SECURITY; CREATE POLICY own ON c USING (id < 9)""")
-    await shop.run()
-    pipeline, reports = Pipeline(shop.name), []
-    pipeline.stream(shop.topic, name="t")
-    pipeline.sql("SELECT DISTINCT id FROM t", to=Postgres(f"{shop.dsn} user=tenant", "c", key="id"))
-    await PipelineRun(shop.client, pipeline, wait=False, report=reports.append).run()
-    assert [sum(word in one for one in reports) for word in ("BYPASSRLS", "append_only")] == [1, 1]

@@ -68,14 +68,3 @@ async def test_a_dotted_name_neither_creates_a_topic_nor_reads_events_as_a_table
         await producer.send(b'{"n": 1}', key="7")
     with pytest.raises(InvalidArgument, match="no mirror writes to this topic"):
         await PipelineRun(shop.client, pipeline, wait=False).run()
-
-
-async def test_windows_over_the_history_of_a_table_are_reported(shop):
-    shop.sql("CREATE TABLE t (id int PRIMARY KEY, total int); INSERT INTO t VALUES (1, 1)")
-    await shop.run()
-    for append_only in (False, True):
-        pipeline, reports = Pipeline(f"{shop.name}{append_only}"), []
-        pipeline.stream(shop.topic, name="t")
-        pipeline.sql(DAILY.format("t"), every="1 day", to=f"{shop.name}-out", append_only=append_only)
-        await PipelineRun(shop.client, pipeline, wait=False, report=reports.append).run()
-        assert sum("table() and time=" in one for one in reports) == (not append_only)

@@ -41,12 +41,12 @@ def payloads(found):
 
 
 def test_a_query_reads_keys_and_properties_and_a_star_leaves_them_out():
-    assert payloads(results("SELECT *, _key, _properties['type'] AS type FROM s")) == [
+    assert payloads(results("SELECT *, _key, _properties['type'] AS type FROM s", ROWS[:3])) == [
         {"n": 1, "_key": "ann", "type": 'a"'},
         {"n": 2, "_key": "ann", "type": None},
         {"_key": None, "type": "b"},
     ]
-    counted = results("SELECT _key, count(*) AS n FROM s WHERE _key > '' GROUP BY _key", append_only=True)
+    counted = results("SELECT _key, count(*) AS n FROM s WHERE _key > '' GROUP BY _key")
     assert payloads(counted) == [{"_key": "ann", "n": 2}]
 
 
@@ -56,7 +56,7 @@ def test_a_field_named_like_a_message_column_stays_a_field_unless_the_program_as
 
 def test_results_keep_a_binary_key_and_the_properties_and_pass_deletions_on():
     rows = [ROWS[0]._replace(key=b"\xff"), *ROWS[1:]]
-    found = results("SELECT n FROM s WHERE n = 1", rows, {}, keep_key=True, keep_properties=True)
+    found = results("SELECT n FROM s WHERE n = 1", rows, {}, keep_properties=True)
     assert [(one.payload, one.key, one.properties) for one in found] == [
         (b'{"n":1}', b"\xff", {"type": 'a"'}),
         (b"", "ann", {}),
@@ -106,12 +106,11 @@ def test_windows_and_sessions_keep_message_columns(options):
 @pytest.mark.parametrize(
     ("query", "options"),
     [
-        ("SELECT count(*) FROM s", {"keep_key": True}),
-        ("FROM s", {"keep_properties": True, "every": "1 minute"}),
-        ("FROM s", {"keep_key": True, "to": DuckDB("f", "t")}),
-        ("FROM s", {"keep_key": True, "key": "n"}),
+        ("SELECT count(*) FROM s", {}),
+        ("FROM s", {"every": "1 minute"}),
+        ("FROM s", {"to": DuckDB("f", "t")}),
     ],
 )
 def test_an_option_that_would_have_no_effect_is_refused(query, options):
-    with pytest.raises(InvalidArgument, match="keep_key= and"):
-        Pipeline("p").sql(query, **{"to": "out", **options})
+    with pytest.raises(InvalidArgument, match="keep_properties= applies"):
+        Pipeline("p").sql(query, keep_properties=True, **{"to": "out", **options})

@@ -195,10 +195,13 @@ def _end_on_signals(running: PipelineRun) -> None:
 async def _sample(client: Client, pipeline: Pipeline, start: Position | None, count: int) -> list[bytes]:
     """Returns the first results that the pipeline would produce from stored messages, starting with empty state."""
     from magnetar.client import EARLIEST, LATEST, Schema
+    from magnetar.pipelines._runtime.compacted_topics import InputKinds
     from magnetar.pipelines._runtime.rows import row_of
     from magnetar.pipelines._runtime.samples import registered_columns, sample_of
+    from magnetar.pipelines._state.store import PipelineState
     from magnetar.pipelines._tools.dry_run import DryRun
 
+    await InputKinds(client, pipeline).decide(PipelineState())
     dry_run, found = DryRun(pipeline), list[bytes]()
     for topic in dry_run.without_columns:
         dry_run.learn(topic, *await sample_of(client, topic))

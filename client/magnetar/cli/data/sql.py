@@ -3,7 +3,7 @@
 import signal
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Annotated
 
@@ -28,7 +28,6 @@ from magnetar.runtime.extras import install_command
 from magnetar.runtime.waits import listening
 
 if TYPE_CHECKING:
-    from magnetar.client import sync
     from magnetar.pipelines._adhoc.session import QuerySession
 
 
@@ -37,7 +36,12 @@ def sql(
     start: Annotated[str, typer.Option("--from", "-o", help="earliest, latest or an ISO 8601 time.")] = "earliest",
     follow: Annotated[bool, typer.Option("--follow", "-f", help="Keep printing results for new messages.")] = False,
     table: Annotated[
-        list[str] | None, typer.Option(metavar="TOPIC", help="Read only the newest row of each key of this topic.")
+        list[str] | None,
+        typer.Option(metavar="TOPIC", help="Read only the newest row of each key of this topic."),
+    ] = None,
+    stream: Annotated[
+        list[str] | None,
+        typer.Option(metavar="TOPIC", help="Read the history of a compacted or mirrored topic."),
     ] = None,
     column: Annotated[
         list[str] | None, typer.Option(metavar="NAME=TYPE", help="Declare the type of a column, such as day=DATE.")
@@ -68,7 +72,7 @@ def sql(
     text = sys.stdin.read() if query == "-" else query
     run(find_server(server, timeout))
     bar = _Bar(is_shown=sys.stderr.isatty() and not follow)
-    options = QueryOptions(position, table or (), columns, skip_invalid, memory, bar.note, bar.update)
+    options = QueryOptions(position, table or (), columns, skip_invalid, memory, bar.note, bar.update, stream or ())
     with (
         _exiting_on_signals(),
         listening(WaitNotes()),
@@ -76,7 +80,6 @@ def sql(
         bar.stack,
         open_session(client, text, options) as session,
     ):
-        _note_compacted(client, session)
         try:
             if follow and session.scans:
                 _follow(session, ResultPrinter(output, session.folder))
@@ -120,17 +123,6 @@ def _exiting_on_signals() -> Iterator[None]:
     finally:
         for number, handler in former.items():
             signal.signal(number, handler)
-
-
-def _note_compacted(client: sync.Client, session: QuerySession) -> None:
-    from magnetar.client import MagnetarError
-    from magnetar.client._tooling.admin import is_compacted
-    from magnetar.client._tooling.connections import asyncio_client_of, portal_of
-
-    for of in (scan.rows.of for scan in session.scans if not scan.rows.of.by_key):
-        with suppress(MagnetarError):
-            if portal_of(client).run(is_compacted(asyncio_client_of(client), of.topic)):
-                note(f"{of.name} is compacted, and may still have replaced rows: --table {of.name} leaves them out")
 
 
 def _follow(session: QuerySession, printer: ResultPrinter) -> None:

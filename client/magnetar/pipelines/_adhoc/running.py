@@ -26,7 +26,7 @@ def run_pipeline(
 
     Example:
         run_pipeline(pipeline)
-        totals = read_table("totals", by_key=True)
+        totals = read_table("totals")
 
     Args:
         pipeline: The pipeline, which resumes where its last run stopped.

@@ -167,8 +167,8 @@ class TopicScan:
         for one in messages if self.rows.of.by_key and len(rows) < len(messages) else ():
             if not one.payload and (cause := stop_cause(one.properties)):
                 raise MagnetarError(
-                    f"{cause}, so the table would differ from its source: read the topic as a stream, or delete it "
-                    f"and let Debezium take a new snapshot (topic=`{self._topic}`)"
+                    f"{cause}, so the table would differ from its source: read the topic as a stream with --stream, or "
+                    f"delete it and let Debezium take a new snapshot (topic=`{self._topic}`)"
                 )
         return rows
 

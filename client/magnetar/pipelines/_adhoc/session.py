@@ -21,6 +21,7 @@ import duckdb
 import pyarrow as pa
 
 from magnetar.client import EARLIEST, InvalidArgument, MagnetarError, TopicNotFound, sync
+from magnetar.client._tooling.connections import asyncio_client_of, portal_of
 from magnetar.client._tooling.values import full_topic
 from magnetar.client.positions import Start, parsed_position
 from magnetar.pipelines._adhoc.scan import Progress, TopicScan
@@ -30,6 +31,7 @@ from magnetar.pipelines._model.columns import OWN, check_type
 from magnetar.pipelines._model.sql.enum_order import with_enum_order
 from magnetar.pipelines._model.sql.hidden_columns import hiding
 from magnetar.pipelines._model.value_types import quoted
+from magnetar.pipelines._runtime.compacted_topics import is_table
 from magnetar.pipelines._sql.decimal_division import division_notice
 from magnetar.pipelines._sql.opaque_fields import checked_guards, enum_columns, opaque_names
 from magnetar.pipelines._sql.queries import SETTINGS
@@ -50,6 +52,7 @@ class QueryOptions:
 
     Attributes:
         tables: The topics of which the query sees only the newest row of each key.
+        streams: The topics of which it sees every stored row. Other topics are read as what they are.
         columns: DuckDB types by column name. If the query reads several topics, a name is `topic.column`.
         memory: DuckDB's memory limit, such as `2GB`. None means a quarter of the machine's memory.
         report: Receives remarks for the user.
@@ -62,6 +65,7 @@ class QueryOptions:
     memory: str | None = None
     report: Callable[[str], None] = lambda _text: None
     progress: Progress = lambda _topic, _done, _total: None
+    streams: Sequence[str] = ()
 
 
 class QuerySession:
@@ -267,7 +271,7 @@ class _Stream:
 def open_session(client: sync.Client, query: str, options: QueryOptions) -> Iterator[QuerySession]:
     """Parses a query and samples its topics. Raises InvalidArgument or TopicNotFound."""
     statement = Statement(query)
-    inputs = _inputs(statement.tables, options)
+    inputs = _inputs(client, statement.tables, options)
     with ExitStack() as stack:
         scans = [_scan(client, TopicRows(one, statement.names), options) for one in inputs]
         yield QuerySession(statement, scans, options, stack)
@@ -285,13 +289,17 @@ def _last_messages(stored: str, *, has_partitions: bool) -> str:
     return f"(FROM ({by_partition}) QUALIFY {is_last}) USING ({KEY}, {SHARD}, {OFFSET})"
 
 
-def _inputs(names: Sequence[str], options: QueryOptions) -> list[TopicInput]:
-    topics, by_key = {name: full_topic(name) for name in names}, set(map(full_topic, options.tables))
-    for topic in by_key - {*topics.values()}:
-        raise InvalidArgument(f"--table must name a topic that the query reads (topic=`{topic}`)")
+def _inputs(client: sync.Client, names: Sequence[str], options: QueryOptions) -> list[TopicInput]:
+    topics = {name: full_topic(name) for name in names}
+    by_key, streams = set(map(full_topic, options.tables)), set(map(full_topic, options.streams))
+    for topic in (by_key & streams) | ((by_key | streams) - {*topics.values()}):
+        raise InvalidArgument(f"--table and --stream must name different topics that the query reads (topic=`{topic}`)")
+    others = {*topics.values()} - by_key - streams
+    by_key |= {topic for topic in others if portal_of(client).run(is_table(asyncio_client_of(client), topic))}
     if by_key and by_key == {*topics.values()} and parsed_position(options.start) is not EARLIEST:
         raise InvalidArgument(
-            "a topic that is read as a table must be read from its start: leave out --from, or filter by _publish_time"
+            "a topic that is read as a table must be read from its start: leave out --from, filter by _publish_time, "
+            "or read its changes with --stream"
         )
     declared: dict[str, dict[str, str]] = {name: {} for name in names}
     for column, type in options.columns.items():

@@ -180,7 +180,7 @@ class TopicRows:
                 rows.payloads[at] = b""
         for at in range(len(rows)) if self.of.by_key else ():
             if rows.key(at) is None:
-                self._skip("the message has no key", rows[at], "read the topic as a stream, or ")
+                self._skip("the message has no key", rows[at], "read the topic as a stream with --stream, or ")
         return found
 
     def _remedy(self, reason: str) -> str:

@@ -13,7 +13,6 @@ from magnetar.pipelines._model.event_time import WindowSize
 
 Function: TypeAlias = Callable[..., Any]
 Errors: TypeAlias = Literal["stop", "dead-letter"]
-Unmatched: TypeAlias = Literal["delete", "keep"]
 
 LATE = "10 seconds"
 
@@ -101,7 +100,7 @@ class SqlStep:
     """A query whose results go to a topic or a sink.
 
     Attributes:
-        key: The column that becomes the key of a result. If None, results have no key, so that they stay in order.
+        key: The column that becomes the key of a result.
         size: The windows, or None if the query has none. For sessions, it is the interval at which they can close.
         within_us: For each stream name, how long before and after a window the stream's rows are visible.
         histories: The tables of which the query sees all versions.
@@ -110,9 +109,9 @@ class SqlStep:
         is_changing: Whether the results of a running query are replaced and deleted by key.
         keys: The key columns of a running query's results, if the step or its sink names them.
         ttl_us: How long a running query keeps the state of a key that gets no more rows, or None for no limit.
-        unmatched: What happens to the key of a row that has no result, or None if the program has not chosen.
+        deletes_unmatched: The names of the streams that are changes of a table. A row without a result deletes its key.
         keeps_key: Whether a result has the key of its input message. `keeps_properties` is similar.
-        is_append_only: Whether the program has chosen that a running query ignores the deletions in its streams.
+        assumes_events: The undeclared streams whose rows the query combines. A deletion in one of them stops the run.
         is_strict: Whether a row that is valid under its topic's schema but does not fit its column stops the run.
     """
 
@@ -131,8 +130,8 @@ class SqlStep:
     keys: tuple[str, ...] = ()
     ttl_us: int | None = None
     session: Session | None = None
-    unmatched: Unmatched | None = None
-    is_append_only: bool = False
+    deletes_unmatched: tuple[str, ...] = ()
+    assumes_events: tuple[str, ...] = ()
     is_strict: bool = False
     keeps_key: bool = False
     keeps_properties: bool = False
@@ -141,6 +140,11 @@ class SqlStep:
     def every_us(self) -> int | None:
         """The interval between window starts, or None if the query has no windows."""
         return None if self.size is None else self.size.every_us
+
+    @property
+    def combines_rows(self) -> bool:
+        """False for a query that handles each row of a stream by itself."""
+        return self.is_running or self.size is not None
 
     def window_columns(self, name: str) -> dict[str, str]:
         """Returns the DuckDB types of the columns that windows add to the input with this name."""

@@ -1,30 +1,103 @@
-"""Creates compacted topics for results that change, and finds the input topics that are compacted."""
+"""Finds out which input topics are tables, and makes sure that the topics for changing results are compacted."""
 
-from collections.abc import Callable, Sequence
+import json
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 
-from magnetar.client import AlreadyExists, Client, NotAuthorized, OperationRefused, TopicNotFound
+from magnetar.client import AlreadyExists, Client, InvalidArgument, NotAuthorized, OperationRefused, TopicNotFound
 from magnetar.client._tooling.admin import is_compacted
+from magnetar.pipelines._runtime.debezium_rows import is_change_of_table
+from magnetar.pipelines._runtime.recovery.repairs import InputChanged
+from magnetar.pipelines._runtime.rows import first_rows
+from magnetar.pipelines._state.checkpoint import StateRow
 from magnetar.pipelines._state.outbox import is_sink, last_number
-from magnetar.pipelines._state.store import PipelineState
+from magnetar.pipelines._state.step_records import step_records
+from magnetar.pipelines._state.store import PIPELINE, POSITIONS, PipelineState
 from magnetar.pipelines.pipeline import Pipeline
+
+KINDS = "input-kinds"
+"""The key in the state that says for each input topic whether it is a table, or null until that is known."""
+
+
+async def is_table(client: Client, topic: str) -> bool | None:
+    """Returns whether a topic is compacted or has Debezium's changes of a table, or None if it may still become so."""
+    rows = []
+    with suppress(TopicNotFound):  # The row comes first, because a topic gets its policy before its first message.
+        rows = await first_rows(client, topic, 1)
+    return True if await compacted(client, [topic]) else is_change_of_table(rows[0]) if rows else None
+
+
+class InputKinds:
+    """Plans a pipeline for the tables among its inputs. A topic keeps the kind with which it was first read."""
+
+    def __init__(self, client: Client, pipeline: Pipeline) -> None:
+        self._client, self._pipeline = client, pipeline
+        self._kinds: dict[str, bool | None] = {}
+
+    async def decide(self, state: PipelineState) -> None:
+        """Changes the pipeline's steps, but not the state. Raises InvalidArgument if a query does not fit a table."""
+        pipeline, row = self._pipeline, state.rows(PIPELINE).get(KINDS)
+        stored = {} if row is None else json.loads(row.value)
+        # Programs of releases up to 0.6.0 said with an argument that a stream has the changes of a table.
+        former = (one for one in step_records(state).values() if one.deletes_unmatched and not one.meaning)
+        stored |= {topic: True for one in former for topic in one.streams}
+        read = [topic for step in pipeline.queries for topic in step.topics]
+        read += [step.topic for step in pipeline.functions if step.target in pipeline._own_topics]
+        for topic in dict.fromkeys(read):
+            is_known = stored.get(topic) or (stored.get(topic) is False and state.rows(POSITIONS + topic))
+            self._kinds[topic] = stored[topic] if is_known else await is_table(self._client, topic)
+        pipeline._plan_with([topic for topic, kind in self._kinds.items() if kind])
+
+    def note(self, state: PipelineState) -> None:
+        if self._kinds and state.rows(PIPELINE).get(KINDS) != (row := StateRow(json.dumps(self._kinds).encode())):
+            state.put(PIPELINE, KINDS, row)
+
+    @property
+    def undecided(self) -> set[str]:
+        """The streams that had no rows so far."""
+        return {topic for topic, kind in self._kinds.items() if kind is None and topic not in self._pipeline.tables}
+
+    async def check(self, topics: Collection[str], state: PipelineState) -> None:
+        """Raises InputChanged if one of these topics has become a table. Call it before their first rows are used."""
+        for topic in self.undecided.intersection(topics):
+            if kind := await is_table(self._client, topic):
+                raise InputChanged
+            self._kinds[topic] = kind
+            self.note(state)
+
+
+def needs_compaction(topic: str) -> str:
+    return (
+        f"{topic} is not compacted, so retention would delete results that are still current: write to a new topic, "
+        f"or let an administrator run `magnetar topics policy {topic} --cleanup compact`"
+    )
+
+
+async def unfit_targets(client: Client, pipeline: Pipeline) -> set[str]:
+    """Returns the topics for changing results that are not compacted, and have messages that compaction may remove."""
+    changing, found = _changing_targets(pipeline), set()
+    for topic in {*changing} - await compacted(client, changing):
+        with suppress(NotAuthorized, TopicNotFound):
+            shards = (await client.admin.topics.describe(topic)).shards
+            if any(one.end_offset > one.start_offset or not one.end_known for one in shards):
+                found.add(topic)
+    return found
+
+
+def _changing_targets(pipeline: Pipeline) -> list[str]:
+    return list(dict.fromkeys(one.target for one in pipeline.queries if one.is_changing and not is_sink(one.target)))
 
 
 async def create_targets(
     client: Client, pipeline: Pipeline, state: PipelineState, report: Callable[[str], None]
 ) -> None:
-    """Creates the missing topics that receive changing results, as compacted topics.
-
-    The policy of an existing topic is left alone, because compaction would remove messages that others may need.
-    """
-    changing = [step.target for step in pipeline.queries if step.is_changing and not is_sink(step.target)]
+    """Creates and compacts the topics for changing results, none of which may be unfit. Raises InvalidArgument."""
+    changing = _changing_targets(pipeline)
     for topic in {step.target for step in pipeline.steps if step.target and not is_sink(step.target)} - {*changing}:
         if last_number(state, topic) and await _is_missing(client, topic):
             report(f"{topic} was deleted, and gets only new results until its deletion is undone")
-    for topic in changing:
-        if last_number(state, topic):
-            if not await _is_missing(client, topic):
-                continue
+    for topic in sorted({*changing} - await compacted(client, changing)):
+        if last_number(state, topic) and await _is_missing(client, topic):
             options = " ".join(f"--rebuild {step.name}" for step in pipeline.queries if step.target == topic)
             report(
                 f"{topic} was deleted, and gets only new results: to write the earlier ones again, run the pipeline "
@@ -32,12 +105,10 @@ async def create_targets(
             )
         with suppress(AlreadyExists, NotAuthorized, OperationRefused):
             await client.admin.topics.create(topic)
+        with suppress(NotAuthorized, OperationRefused, TopicNotFound):
             await client.admin.topics.policy(topic, cleanup="compact")
         if not await compacted(client, [topic]):
-            report(
-                f"{topic} is not known to be compacted, so retention may delete results that are still current: run "
-                f"`magnetar topics policy {topic} --cleanup compact`"
-            )
+            raise InvalidArgument(needs_compaction(topic))
 
 
 async def _is_missing(client: Client, topic: str) -> bool:

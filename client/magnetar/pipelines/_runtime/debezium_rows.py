@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any
 
 from magnetar.client import Message
-from magnetar.pipelines._model.functions import StepFailed
+from magnetar.pipelines._model.functions import InputRow, StepFailed
 from magnetar.pipelines._model.json_values import DELETIONS, object_of
 from magnetar.pipelines._model.steps import EachStep, SqlStep
 from magnetar.pipelines._runtime.debezium_history import NOTICE, Position, follow, is_heartbeat, unsent_columns
@@ -259,7 +259,12 @@ def _shard_key(message: Message) -> str:
     return f"{message.topic} {message.batch.shard}"
 
 
-def _is_from_table(message: Message) -> bool:
+def is_change_of_table(row: InputRow) -> bool:
+    """Returns whether Debezium has published a row for a table with a key."""
+    return _HEADER in row.properties and row.key not in (None, "null") and _is_from_table(row)
+
+
+def _is_from_table(message: Message | InputRow) -> bool:
     """Returns False for documents, and for the events of an outbox, whose keys are plain values. Their fields vary."""
     has_row_key = message.key in (None, "null") or str(message.key).startswith("{")
     return has_row_key and message.properties.get(_HEADER) != "mongodb"

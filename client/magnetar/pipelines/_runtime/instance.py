@@ -22,7 +22,7 @@ from typing import TypeVar
 from magnetar.client import EARLIEST, Client, MagnetarError, Message, RetriableError
 from magnetar.client._tooling.consumers import core_of
 from magnetar.pipelines._model.functions import StepFailed
-from magnetar.pipelines._runtime.compacted_topics import compacted, create_targets
+from magnetar.pipelines._runtime.compacted_topics import InputKinds, compacted, create_targets
 from magnetar.pipelines._runtime.edits.edit import Edit
 from magnetar.pipelines._runtime.edits.stored_input import StoredInput
 from magnetar.pipelines._runtime.missing_topics import find_missing_topics
@@ -121,7 +121,7 @@ class PipelineInstance:
         self._pipeline = pipeline
         self._stack = stack
         self._log = PipelineLog(client, pipeline.name, waiting.progressed)
-        self._schemas = TopicSchemas(client)
+        self._schemas, self._kinds = TopicSchemas(client), InputKinds(client, pipeline)
         self._stale = StaleInputs(client, statistics, options.report, stack)
         self._publishing: Publishing
         self._has_failed = self._rows_are_ahead = False
@@ -168,6 +168,8 @@ class PipelineInstance:
             await self._stack.enter_async_context(self._log)
         state_epoch = max(one.layout_epoch for one in core_of(presence).by_topic)
         date_positions(self._state, self._log.position_times, state_epoch)
+        with self._waiting.on("the policies of the topics are checked"):
+            await self._kinds.decide(self._state)
         replaced = ReplacedTopics(
             self._client, self._pipeline, self._state, self._options, self._statistics, self._waiting
         )
@@ -187,6 +189,7 @@ class PipelineInstance:
             return
         with self._waiting.on("the pipeline's subscriptions are checked"):
             await self._skipped.check_start()
+        self._kinds.note(self._state)
         await self._commit()
         with self._waiting.on("the schemas of the topics are fetched"):
             await check_mirrored(self._client, self._pipeline)
@@ -370,6 +373,7 @@ class PipelineInstance:
             for topic in missing:
                 with self._waiting.on(f"the first rows of {topic} are fetched"):
                     sample = await sample_of(self._client, topic)
+                    await self._kinds.check([topic], self._state)
                 await asyncio.to_thread(queries.learn, topic, *sample)
             if (missing := queries.without_columns) and missing != waiting:
                 self._options.report(
@@ -476,6 +480,9 @@ class PipelineInstance:
         Raises:
             StepFailed: A step failed. If a function failed on a row, all earlier rows have been completed.
         """
+        if messages and self._kinds.undecided:
+            with self._waiting.on("the policies of the topics are checked"):
+                await self._kinds.check({some[0].topic for some in by_batch(messages)}, self._state)
         for topic in self._schemas.changed(messages):
             with self._waiting.on(f"the schema of {topic} is fetched"):
                 schema = await self._schemas.newest(topic)

@@ -167,9 +167,6 @@ class SinkWriter:
             self._is_missing = not columns and not has
             self._existing = {column.name.lower() for column in columns}
             self._removed = {one for one in self._columns.types(name) if one.lower() not in self._existing}
-        if read_notices := getattr(self.sink, "_notices", None):
-            for notice in await self._read(read_notices, when_unavailable) or ():
-                self._report(notice)
         # The table can have a higher result number than the state, if the pipeline wrote to it under another name, such
         # as another path. Continue from the table's number.
         if has > newest:

@@ -520,7 +520,7 @@ def _replaces_by_key(pipeline: Pipeline, step: EachStep | SqlStep, *, is_compact
         return False
     if (sink := pipeline.sinks.get(step.target or "")) is not None:
         return sink.key is not None
-    return isinstance(step, SqlStep) and (step.unmatched == "delete" or (is_compacted and step.key is not None))
+    return isinstance(step, SqlStep) and bool(step.key) and (is_compacted or bool(step.deletes_unmatched))
 
 
 def _alike(done: Ranges, offsets: Sequence[int], old: int) -> tuple[int, bool]:

@@ -31,7 +31,7 @@ from magnetar.pipelines._sql.opaque_fields import source_types
 from magnetar.pipelines._sql.query_plans import inputs_of
 from magnetar.pipelines._sql.query_results import target_type
 from magnetar.pipelines._sql.row_queries import RowQuery, check_columns, explained
-from magnetar.pipelines._sql.running.step import RunningStep, history_notice
+from magnetar.pipelines._sql.running.step import RunningStep
 from magnetar.pipelines._sql.running.table_keys import learn_table_key
 from magnetar.pipelines._sql.tables import LOADED_ROWS, Table
 from magnetar.pipelines._sql.window_steps import WindowStep
@@ -96,8 +96,6 @@ class Queries:
             for step in plain
             if step.is_running
         ]
-        self._unreported = [step for step in pipeline.queries if step.every_us and not step.is_append_only]
-        """The queries with windows that would be reported for reading a mirrored table as a stream."""
         with_windows = [step for step in pipeline.queries if step.every_us is not None]
         try:
             self.windows = [WindowStep(step, state, self._connection, results) for step in with_windows]
@@ -417,24 +415,21 @@ class Queries:
         for joined in (one for step in self._queries if topic in step.topics for one in step.tables):
             if joined.topic in self._columns and self._columns[joined.topic].is_mirrored:
                 self._tables[joined.topic].check_complete()
-        for step in [one for one in self._unreported if topic in one.topics and self._columns[topic].is_mirrored]:
-            self._unreported.remove(step)
-            self._results.report(history_notice(step, topic))
+        deletions: list[int] = []
+        if len(table) + len(part.unfit) < len(rows):
+            deletions = [at for at, payload in enumerate(rows.payloads) if payload in DELETIONS]
+            self._check_events(topic, (rows[at] for at in deletions))
         dead = {index: reason for step in self.windows for index, reason in step.add(topic, table, rows)}
         queries = [query for query in self._steps if topic in query.streams]
         running = [one for one in self._running if topic in one.step.topics]
         if not queries and not running:
             return dead
-        deletions: list[int] = []
-        if len(table) + len(part.unfit) < len(rows):
-            deletions = [at for at, payload in enumerate(rows.payloads) if payload in DELETIONS]
         with_old = table, deletions
         if not all(rows.is_new):
             table = table.filter(pa.array(rows.is_new, pa.bool_()).take(table[INDEX]))
             deletions = [at for at in deletions if rows.is_new[at]]
         self._load_tables()
         for one in running:
-            one.check_stream(topic, rows, deletions)
             results[one.step.name] += one.add(topic, table, rows, dead)
         for query in queries:
             numbers = self._numbers_of(query.step, topic)
@@ -442,6 +437,15 @@ class Queries:
             results.setdefault(query.step.name, []).extend(query.run(name, own, rows, numbers, deleted, dead))
         self._connection.register(name, table.slice(0, 0).drop_columns([TIME]))
         return dead
+
+    def _check_events(self, topic: str, deletions: Iterator[InputRow]) -> None:
+        """Raises StepFailed if a deletion shows that a query may count rows which no longer exist."""
+        for step in (one for one in self._queries if topic in one.assumes_events):
+            for row in (one for one in deletions if one.is_new and one.key is not None):
+                raise StepFailed(
+                    "a message deletes its key, but the query has taken the rows of its topic for events: declare the "
+                    f"topic with table(), or with stream() to ignore deletions (step=`{step.name}` {row.described})"
+                )
 
     def _load_tables(self) -> None:
         for table in self._tables.values():

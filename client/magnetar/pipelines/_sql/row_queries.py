@@ -16,9 +16,8 @@ import pyarrow.compute as pc
 
 from magnetar.client.errors import InvalidArgument
 from magnetar.pipelines._model.columns import INDEX, OWN, TIME
-from magnetar.pipelines._model.deletions import renamed_key
-from magnetar.pipelines._model.functions import InputRow, StepFailed, StepResult, step_result, with_properties
-from magnetar.pipelines._model.json_values import DELETIONS
+from magnetar.pipelines._model.deletions import named_values, renamed_key
+from magnetar.pipelines._model.functions import StepFailed, StepResult, step_result, with_properties
 from magnetar.pipelines._model.plan import row_by_row
 from magnetar.pipelines._model.result_origins import renamed_columns
 from magnetar.pipelines._model.row_group import RowGroup
@@ -61,7 +60,6 @@ class RowQuery:
         self._columns: Mapping[str, str] = {}
         self._connection = connection
         self._results = results
-        self._reports_unmatched = step.unmatched is None and bool(results.key_columns(step))
         self._renamed = {} if step.tables else renamed_columns(step.query, results.key_columns(step))
         """The key columns of the results by the names that they have in the keys of the messages."""
 
@@ -100,39 +98,27 @@ class RowQuery:
         failed: dict[int, str] = {}  # `dead` also has the rows for which only other steps have failed.
         outputs = list(self._outputs(name, parts, table, rows, failed)) if parts else []
         dead.update(failed | dead)
-        if deletes := self.step.unmatched == "delete":
-            deletions = sorted([*deletions, *_unmatched(table, outputs, failed)])
-        elif self._reports_unmatched and (unmatched := _unmatched(table, outputs, failed)):
-            self._report_unmatched(rows[min(unmatched)])
-        if not deletes and not deletions and not self._results.compares_keys(self.step):
+        unmatched = _unmatched(table, outputs, failed) if name in self.step.deletes_unmatched else set()
+        deletions = sorted([*deletions, *unmatched])
+        if not deletions and not self._results.compares_keys(self.step):
             return [result for output in outputs for result in output.results]
         produced = (one for output in outputs for one in zip(*output, strict=True))
         found: list[StepResult] = []
         for index, values, result in merge(produced, ((at, None, None) for at in deletions), key=itemgetter(0)):
             key = renamed_key(rows.key(index), self._renamed)
-            if result is None:
-                found += self._results.passed_on(self.step, rows[index]._replace(key=key))
-            else:
+            if result is not None:
                 self._results.note_keys(self.step, key, [values])
                 found.append(result)
-            if deletes and rows.payloads[index] not in DELETIONS:
-                self._check_deletable(rows, index)
+            elif index not in unmatched or self._may_have_result(key):
+                found += self._results.passed_on(self.step, rows[index]._replace(key=key))
         return found
 
-    def _report_unmatched(self, row: InputRow) -> None:
-        self._reports_unmatched = False
-        self._results.report(
-            'a row has no result, so the target keeps any earlier result with its key: pass unmatched="delete" or '
-            f'unmatched="keep" to sql() (step=`{self.step.name}` {row.described})'
-        )
-
-    def _check_deletable(self, rows: RowGroup, index: int) -> None:
-        """Raises StepFailed unless message keys identify the results. A row without a result has no other key."""
-        if rows.key(index) is None or not self._results.compares_keys(self.step):
-            raise StepFailed(
-                'unmatched="delete" needs messages that have the keys of their results: remove it, and declare the '
-                f"topic with table() and key= instead (step=`{self.step.name}` {rows[index].described})"
-            )
+    def _may_have_result(self, key: str | bytes | None) -> bool:
+        """Returns whether the target may have an earlier result under the key of a message."""
+        if self.step.keeps_key or self._results.keeps_keys(self.step):
+            return True
+        columns = self._results.key_columns(self.step)
+        return self._results.compares_keys(self.step) and named_values(key, columns) is not None
 
     def _outputs(
         self, name: str, parts: Sequence[pa.Table], table: pa.Table, rows: RowGroup, dead: dict[int, str]
@@ -167,9 +153,8 @@ class RowQuery:
             ordered = list(merge(*(zip(*one, strict=True) for one in found), key=itemgetter(0)))
             indexes, values, times = ([one[at] for one in ordered] for at in range(3))
         results = results_of(self.step, values, times, self._results)
-        if self.step.keeps_key:
-            pairs = zip(results, indexes, strict=True)
-            results = [step_result(one.payload, rows.key(index), one.event_time_us) for one, index in pairs]
+        if self.step.keeps_key and (keys := list(map(rows.key, indexes))).count(None) < len(keys):
+            results = [step_result(one.payload, key, one.event_time_us) for one, key in zip(results, keys, strict=True)]
         if self.step.keeps_properties:
             results = [with_properties(one, rows[index]) for one, index in zip(results, indexes, strict=True)]
         return _Output(indexes, values, results)

@@ -13,6 +13,9 @@ from magnetar.pipelines._state.store import FORMER_QUERIES, RUNNING, STEPS, Pipe
 
 FORMER_QUERIES_MAX = 100
 
+MEANING = 1
+"""The version of the rules by which queries compute results. See `_runtime/edits/corrections.py`."""
+
 
 class StepRecord(NamedTuple):
     """The definition of a step.
@@ -26,6 +29,7 @@ class StepRecord(NamedTuple):
         uses: Likewise, a digest of the constants and helpers that each function names. Earlier releases recorded none.
         sources: Likewise, a digest of the statements that define those, unless the function has `track_values`.
             Releases up to 0.4.0 recorded none.
+        meaning: The MEANING with which the step ran. It is 0 for releases up to 0.6.0.
     """
 
     kind: Literal["function", "windows", "rows", "running", "changing"]
@@ -37,6 +41,7 @@ class StepRecord(NamedTuple):
     functions: Mapping[str, str]
     uses: Mapping[str, str] = {}
     sources: Mapping[str, str] = {}
+    meaning: int = 0
 
     @property
     def streams(self) -> list[str]:

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 
 from magnetar.client import Client, TopicNotFound
 from magnetar.pipelines._model.columns import find_columns
+from magnetar.pipelines._runtime.compacted_topics import InputKinds
 from magnetar.pipelines._runtime.edits.plan import EditPlan
 from magnetar.pipelines._runtime.edits.survey import Surveyor
 from magnetar.pipelines._runtime.outage_monitor import OutageMonitor
@@ -42,6 +43,7 @@ async def preview_pipeline(
         state = await read_state(client, pipeline.name)
     except TopicNotFound:
         state = PipelineState()
+    await InputKinds(client, pipeline).decide(state)
     options = RunOptions(
         start=None, drop=drop, no_rebuild=no_rebuild, rebuild=rebuild, memory=None, wait=False, report=lambda _: None
     )

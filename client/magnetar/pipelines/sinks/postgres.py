@@ -217,19 +217,6 @@ class Postgres:
         is_empty = reads_rows and found[0] and not database.execute(f"SELECT 1 FROM {self._table} LIMIT 1").fetchall()
         return Contents.EMPTY if is_empty else Contents.ROWS
 
-    def _notices(self, writer: str) -> list[str]:
-        """Returns what the operator should know at the start of a run."""
-        if self.key is None:
-            return []
-        with self._connected() as database:
-            [(is_secured,)] = database.execute("SELECT row_security_active(to_regclass($1))", (self._table,))
-        # This is no error, because the role cannot tell a hidden row from an absent one or from another tenant's.
-        notice = (
-            f"{self.name} has row-level security, so a deletion skips a row that has become hidden from the role: "
-            "unless the policies always show the rows that the pipeline wrote, give the role BYPASSRLS"
-        )
-        return [notice] if is_secured else []
-
     def write(self, writer: str, after: int, last: int, rows: pa.Table, deleted: Sequence[bool] | None = None) -> None:
         """Stores the rows, the deletions and the result number in one transaction. See `Sink.write`."""
         with self._connected() as database, database.transaction():

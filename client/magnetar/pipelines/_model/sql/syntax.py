@@ -180,3 +180,11 @@ def inlined(tree: Any, defined: Mapping[str, tuple[Node, Sequence[str]]]) -> Any
     for (name, query), entry in zip(common_tables(tree), tree["cte_map"]["map"], strict=True):
         scope[name] = inlined(query, scope), entry["value"]["aliases"]
     return {field: {"map": []} if field == "cte_map" else inlined(value, scope) for field, value in tree.items()}
+
+
+def may_drop_rows(query: str) -> bool:
+    """Returns whether a query that handles each row by itself may have no result for a row."""
+    return any(
+        one.get("where_clause") or one.get("type") == "JOIN" or one.get("function_name") in ("unnest", "unlist")
+        for one in nodes(syntax_tree(query))
+    )

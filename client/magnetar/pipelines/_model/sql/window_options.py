@@ -91,5 +91,6 @@ def check_streams(streams: Sequence[str], within: Mapping[str, int]) -> None:
     if len(windowed) > 1:
         raise InvalidArgument(
             f"{windowed[1]} is a second stream, and only one stream can be divided into windows: say how far "
-            f'around each window its rows are visible, such as within={{"{windowed[1]}": "10 minutes"}}'
+            f'around each window its rows are visible, such as within={{"{windowed[1]}": "10 minutes"}}, '
+            "or declare it with table()"
         )

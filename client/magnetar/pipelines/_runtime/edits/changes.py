@@ -11,7 +11,7 @@ from weakref import WeakKeyDictionary
 from magnetar.pipelines._model.steps import EachStep, SqlStep
 from magnetar.pipelines._runtime.edits.function_digests import is_same_use, source_digest, uses_digest
 from magnetar.pipelines._runtime.edits.value_sources import LITERAL, sources_digest
-from magnetar.pipelines._state.step_records import StepRecord
+from magnetar.pipelines._state.step_records import MEANING, StepRecord
 from magnetar.pipelines.pipeline import Pipeline
 from magnetar.pipelines.sinks import key_columns
 
@@ -31,9 +31,8 @@ def record_of(pipeline: Pipeline, step: EachStep | SqlStep) -> StepRecord:
     functions = {name: code for name, code in code_digests(pipeline).items() if calls(step.query, name)}
     uses = {name: uses_digests(pipeline)[name] for name in functions}
     sources = {name: one for name, one in _sources_digests(pipeline).items() if name in functions}
-    record = StepRecord(
-        "rows", step.query, inputs, step.target, [*key], step.unmatched == "delete", functions, uses, sources
-    )
+    deletes = bool(step.deletes_unmatched)
+    record = StepRecord("rows", step.query, inputs, step.target, [*key], deletes, functions, uses, sources, MEANING)
     if step.is_running:
         return record._replace(kind="changing" if step.is_changing else "running")
     return record._replace(kind="windows") if step.every_us else record
@@ -76,8 +75,6 @@ def changed_part(before: StepRecord, now: StepRecord) -> str | None:
         return "target"
     if before.key != now.key:
         return "key"
-    if now.deletes_unmatched and not before.deletes_unmatched:
-        return "argument unmatched="
     known = (name for name, code in before.functions.items() if code and now.functions.get(name))
     edited = [f"function {name}" for name in known if before.functions[name] != now.functions[name]]
     edited += [

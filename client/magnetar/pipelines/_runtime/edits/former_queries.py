@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterator
 from dataclasses import replace
 
 from magnetar.pipelines._model.plan import query_text, syntax_tree
-from magnetar.pipelines._model.sql.syntax import all_of, column_path, conjuncts, expression_text
+from magnetar.pipelines._model.sql.syntax import all_of, column_path, conjuncts, expression_text, nodes
 from magnetar.pipelines._model.steps import SqlStep, StreamInput, TableInput
 from magnetar.pipelines._runtime.edits.changes import calls
 from magnetar.pipelines._state.outbox import is_sink
@@ -24,14 +24,22 @@ def former_steps(record: StepRecord, changed: Collection[str]) -> Iterator[SqlSt
     """
     streams = tuple(StreamInput(**one) for one in record.inputs if "key" not in one)
     tables = tuple(TableInput(**one) for one in record.inputs if "key" in one)
-    step = SqlStep("former", record.query, record.target, None, streams, tables, errors="dead-letter", unmatched="keep")
+    step = SqlStep("former", record.query, record.target, None, streams, tables, errors="dead-letter")
     if record.kind == "running":
-        step = replace(step, is_running=True, keys=tuple(record.key), unmatched=None, is_append_only=True)
+        step = replace(step, is_running=True, keys=tuple(record.key))
     elif not is_sink(record.target):
         step = replace(step, key=record.key[0])
     for query in dict.fromkeys([record.query, _keys_only(record, changed)]):
         if not any(calls(query, name) for name in changed):
             yield replace(step, query=query)
+
+
+def without_conditions(record: StepRecord) -> StepRecord:
+    """Returns the record of a query without its WHERE clauses."""
+    tree = syntax_tree(record.query)
+    for one in [one for one in nodes(tree) if one.get("where_clause")]:
+        one["where_clause"] = None
+    return record._replace(query=query_text(tree))
 
 
 def _keys_only(record: StepRecord, changed: Collection[str]) -> str:

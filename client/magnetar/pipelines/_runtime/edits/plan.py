@@ -10,6 +10,9 @@ rows. The queries of a table with a key are also rebuilt if the table is lost (s
 Some edits may not change any result: another cast, or another value of a constant, which may be a password. They are
 *doubtful*, and cause a rebuild if that is possible, but never stop the pipeline for lack of input.
 
+A step whose meaning this release has corrected (see `corrections.py`) is rebuilt without a request only if that gives
+the results that it should have had. Otherwise it stops the pipeline.
+
 Pure: this module does no I/O.
 """
 
@@ -20,6 +23,7 @@ from enum import StrEnum
 from typing import NamedTuple
 
 from magnetar.pipelines._model.steps import EachStep, SqlStep
+from magnetar.pipelines._runtime.compacted_topics import needs_compaction
 from magnetar.pipelines._runtime.edits.changes import (
     OTHER_USES,
     changed_part,
@@ -76,6 +80,8 @@ class Facts(NamedTuple):
         compacted: The inputs and targets that are compacted.
         unfit: The running queries whose stored state does not fit them any more.
         requested: The steps that `--rebuild` names.
+        corrected: The steps among `changes` whose meaning has been corrected.
+        unfit_targets: The topics for changing results that have messages and are not compacted.
     """
 
     changes: Mapping[str, str]
@@ -84,6 +90,8 @@ class Facts(NamedTuple):
     unfit: Collection[str] = ()
     tables: SinkTables = SinkTables()
     requested: Collection[str] = ()
+    corrected: Collection[str] = ()
+    unfit_targets: Collection[str] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -212,7 +220,7 @@ class _Planner:
         if step.is_changing or not record_of(self._pipeline, step).is_copy:
             return step.is_changing
         is_compacted = any(one in self._facts.compacted for one in (step.target, *(one.topic for one in step.streams)))
-        return step.target in self._pipeline.sinks or step.unmatched == "delete" or is_compacted
+        return step.target in self._pipeline.sinks or bool(step.deletes_unmatched) or is_compacted
 
     def has_former_results(self, step: SqlStep) -> bool:
         before = self._records.get(step.name)
@@ -250,7 +258,7 @@ class _Planner:
     def _plan_query(self, step: SqlStep, outdated: str | None) -> StepPlan:
         change, is_keyed = self._facts.changes.get(step.name), self.is_keyed(step)
         is_dropped = step.name in self._dropped and (step.is_running or step.name in self._definitions)
-        if (refusal := self._check_tables(step)) is not None:
+        if refusal := self._check_tables(step) or self._check_correction(step) or self._check_target(step):
             return refusal
         if is_dropped and self._read(_streams(step)):
             return StepPlan(Action.START, "--drop deletes its state, so it lacks the stream rows that were read")
@@ -368,10 +376,39 @@ class _Planner:
                 return StepPlan(
                     Action.STOP,
                     f"the pipeline has read {topic} before, but not as a table, and some of those rows were deleted: "
-                    f"undo the edit, or start from the remaining rows with `magnetar pipelines reset "
+                    f"declare it with stream(), or start from the remaining rows with `magnetar pipelines reset "
                     f"{self._pipeline.name} --from earliest`",
                 )
         return None
+
+    def _check_target(self, step: SqlStep) -> StepPlan | None:
+        is_unfit = step.is_changing and step.target in self._facts.unfit_targets
+        return StepPlan(Action.STOP, needs_compaction(step.target)) if is_unfit else None
+
+    def _check_correction(self, step: SqlStep) -> StepPlan | None:
+        name, facts, before = step.name, self._facts, self._records.get(step.name)
+        if name not in facts.corrected or name in (*facts.requested, *self._no_rebuild, *self._dropped):
+            return None
+        losses = {facts.losses.get(topic) for topic in _streams(step)}
+        is_whole = Loss.DELETED not in losses and not (step.is_running and Loss.COMPACTED in losses)
+        is_keyed = self.is_keyed(step) and before is not None and (before.is_copy or before.kind == "changing")
+        if not is_keyed:
+            obstacle = "its earlier results cannot be taken back"
+        elif not is_whole:
+            obstacle = "its topics have deleted rows that it has read"
+        elif step.streams and step.tables:
+            obstacle = "a rebuild would join the old rows of a stream with the current rows of a table"
+        else:
+            return None
+        remedies = [f"--rebuild {name} to compute its results again"] if is_keyed and is_whole else []
+        if name in facts.unfit or (name in self._definitions and not (step.is_running or step.session)):
+            remedies.append(f"--drop {name} to delete its state and count only new rows")
+        else:
+            remedies.append(f"--no-rebuild {name} to keep its earlier results")
+        return StepPlan(
+            Action.STOP,
+            f"{facts.changes[name]}, but {obstacle}: continue with `magnetar run` and {', or '.join(remedies)}",
+        )
 
     def _without_rebuild(self, step: EachStep | SqlStep, change: str) -> StepPlan:
         is_started = change == NEW or (

@@ -21,8 +21,8 @@ from magnetar.pipelines._model.functions import FunctionState, InputRow, StepFai
 from magnetar.pipelines._model.json_values import object_of, to_json
 from magnetar.pipelines._model.steps import EachStep, SqlStep
 from magnetar.pipelines._runtime.debezium_rows import DebeziumRows
-from magnetar.pipelines._runtime.edits.changes import code_digests, uses_digests
-from magnetar.pipelines._runtime.edits.former_queries import former_steps
+from magnetar.pipelines._runtime.edits.changes import changed_part, code_digests, record_of, uses_digests
+from magnetar.pipelines._runtime.edits.former_queries import former_steps, without_conditions
 from magnetar.pipelines._runtime.edits.function_digests import is_same_use
 from magnetar.pipelines._runtime.edits.refills import closed_until
 from magnetar.pipelines._runtime.edits.stored_input import StoredInput
@@ -37,7 +37,7 @@ from magnetar.pipelines._state.checkpoint import StateRow
 from magnetar.pipelines._state.former_results import add_former_key, stage, staged_results
 from magnetar.pipelines._state.outbox import is_sink, last_number
 from magnetar.pipelines._state.result_columns import ResultColumns
-from magnetar.pipelines._state.step_records import StepRecord
+from magnetar.pipelines._state.step_records import StepRecord, step_records
 from magnetar.pipelines._state.store import (
     COLUMNS,
     DELETED,
@@ -105,8 +105,10 @@ class Rebuild:
         for record in formers:
             await self._find_keys(record)
         waiting = list(self._plan.computed)
+        records = step_records(self._state)
         for step in (one for one in waiting if one.name in self._state.rows(RESULT_KEYS)):
-            self._state.put(RESULT_KEYS, step.name, None)
+            if step.name not in records or changed_part(records[step.name], record_of(self._pipeline, step)):
+                self._state.put(RESULT_KEYS, step.name, None)
         while waiting:
             later = {step.target for step in waiting}
             ready = [step for step in waiting if later.isdisjoint(one.topic for one in step.tables)]
@@ -194,7 +196,9 @@ class Rebuild:
                 if result.payload and (key := _key_of(target, record.key, result)) is not None:
                     add_former_key(self.built, target, key)
 
-        for step in former_steps(record, changed):
+        # A copy that took a table for events has kept rows whose matching versions compaction may have removed since.
+        is_stale = not (record.meaning or record.deletes_unmatched) and {*record.streams} & {*self._plan.tables}
+        for step in former_steps(without_conditions(record) if is_stale else record, changed):
             tables = [TABLES + one.topic for one in step.tables]
             state = await asyncio.to_thread(_temporary, self._state, (COLUMNS, *tables))
             with suppress(InvalidArgument, StepFailed):

@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from magnetar.client import Client, InvalidArgument
 from magnetar.pipelines._model.topic_schema import TopicSchema
-from magnetar.pipelines._runtime.compacted_topics import compacted
+from magnetar.pipelines._runtime.compacted_topics import compacted, unfit_targets
+from magnetar.pipelines._runtime.edits.corrections import find_corrections, outdated_steps
 from magnetar.pipelines._runtime.edits.plan import (
     OTHER_CASTS,
     EditPlan,
@@ -68,13 +69,19 @@ class Surveyor:
         self._running = [step for step in pipeline.queries if step.is_running and step.name in self._stored]
         """The running queries that have state."""
         self._tables = SinkTables()
+        self._corrections: dict[str, str] = {}
+        self._unfit_targets: Collection[str] = ()
 
     async def survey(self) -> Survey:
         """Raises InvalidArgument if a query does not fit its input."""
         pipeline, state = self._pipeline, self._state
         self._check_requests()
         self._tables = await look_at_tables(pipeline, state, self._options.rebuild)
-        changes = await self._changed_definitions() | edited_steps(pipeline, state)
+        with self._waiting.on("the policies of the topics are checked"):
+            self._unfit_targets = await unfit_targets(self._client, pipeline)
+        if outdated_steps(pipeline, state):
+            await self._find_corrections()
+        changes = await self._changed_definitions() | edited_steps(pipeline, state) | self._corrections
         is_dropped = any(step.name in self._options.drop for step in pipeline.queries)
         is_edited = changes or is_dropped or new_tables(pipeline, state) or RESET_FROM in state.rows(PIPELINE)
         has_run = self._stored or any(space.startswith((POSITIONS, TABLES, TARGETS)) for space in state.spaces)
@@ -84,6 +91,15 @@ class Surveyor:
             return await self._survey(changes, with_unread_fields=False)
         except InvalidArgument:  # An edited query may need a field that only the unread rows have.
             return await self._survey(changes, with_unread_fields=True)
+
+    async def _find_corrections(self) -> None:
+        edited = self._relearned(edited_steps(self._pipeline, self._state))
+        try:
+            queries = await self._queries(await self._columns(edited, with_unread_fields=False))
+        except InvalidArgument:
+            queries = await self._queries(await self._columns(edited, with_unread_fields=True))
+        with self._waiting.on("the first rows of the topics are fetched"):
+            self._corrections = await find_corrections(self._client, self._pipeline, self._state, queries)
 
     def _check_requests(self) -> None:
         names = [step.name for step in self._pipeline.steps]
@@ -105,7 +121,10 @@ class Surveyor:
         return [step.name for step in writers]
 
     def _plan(self, facts: Facts) -> EditPlan:
-        facts = facts._replace(tables=self._tables, requested=self._options.rebuild)
+        facts = facts._replace(
+            changes={**facts.changes, **self._corrections}, corrected=self._corrections, tables=self._tables,
+            requested=self._options.rebuild, unfit_targets=self._unfit_targets,
+        )  # fmt: skip
         return plan_edit(self._pipeline, self._state, facts, self._options.drop, self._options.no_rebuild)
 
     async def _survey(self, changes: Mapping[str, str], *, with_unread_fields: bool) -> Survey:

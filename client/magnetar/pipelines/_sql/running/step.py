@@ -42,16 +42,6 @@ StoredRows = Callable[[str], Iterable[tuple[pa.Table, Sequence[str]]]]
 """Returns the stored rows of a table in chunks, each with the keys of its rows."""
 
 
-def history_notice(step: SqlStep, topic: str) -> str:
-    """Returns the notice for a query that combines the rows of a changing table, which it reads as a stream."""
-    time = "" if step.is_running else " and time="
-    return (
-        "the query reads a changing table as a stream, so its results keep deleted and replaced rows: declare the "
-        f"topic with table(){time} instead of stream(), or pass append_only=True to sql() if that is intended "
-        f"(step=`{step.name}` topic=`{topic}`)"
-    )
-
-
 class RunningStep:
     """Applies the rows of a step's topics to its operators, and returns the results.
 
@@ -76,7 +66,6 @@ class RunningStep:
         self._definition = ""
         self._awaits_key = False
         """Whether the key of the results is unknown because the step's tables have had no row yet."""
-        self._reported: set[str] = set()
 
     def use(self, columns: Mapping[str, TopicColumns]) -> None:
         """Sets the columns of the topics. Must be called whenever their types change."""
@@ -134,9 +123,9 @@ class RunningStep:
                 set_key(self._sink, key)
             if found.feed.is_changing and not self._awaits_key:
                 set_table_key(self._pipeline_state, self.step.target, key)
-            is_unique = self._is_unique(found, key)
+            is_unique, columns = self._is_unique(found, key), None if self._keeps_message_keys(found) else key
             upserts = Upserts(
-                self._context.state, self.step.name, key, is_sink=is_sink(self.step.target), is_unique=is_unique
+                self._context.state, self.step.name, columns, is_sink=is_sink(self.step.target), is_unique=is_unique
             )
             self._planned = found, upserts
         return self._planned
@@ -156,6 +145,11 @@ class RunningStep:
         # The JSON values 1 and "1" differ for SQL, but have the same message key.
         return all(str(found.feed.columns[name]) != "JSON" for name in key)
 
+    def _keeps_message_keys(self, found: Plan) -> bool:
+        """Returns whether results without key columns go to a topic, and each comes from one row of a table."""
+        has_row_ids = found.feed.is_changing and len(found.sources) == 1 and not found.operators
+        return has_row_ids and found.key is None and not self.step.keys and not is_sink(self.step.target)
+
     def _key_of(self, found: Plan) -> Sequence[str]:
         """Returns the key columns of the results. Raises InvalidArgument if changing results have none."""
         for name in self.step.keys:
@@ -164,7 +158,7 @@ class RunningStep:
         if self.step.keys or not found.feed.is_changing:
             return self.step.keys
         self._awaits_key = found.key is None and not self.step.streams and all(map(self._is_empty, self.step.topics))
-        if found.key is None and not self._awaits_key:
+        if found.key is None and not self._awaits_key and not self._keeps_message_keys(found):
             raise InvalidArgument(
                 "the results of this query change, so they need a key: select the primary key of the table, the "
                 "columns of GROUP BY, or those of PARTITION BY and the row number, or name the columns that identify a "
@@ -207,17 +201,6 @@ class RunningStep:
                 skipped += len(dead)
         if skipped:
             self._results.report(f"{self.step.name} has skipped {skipped:,} stored rows for which its query fails")
-
-    def check_stream(self, topic: str, rows: RowGroup, deletions: Sequence[int]) -> None:
-        """Reports a stream whose messages replace or delete earlier rows, which the query cannot follow.
-
-        It does not stop the run, because released programs may aggregate the history of changes on purpose.
-        """
-        if self.step.is_append_only or topic in self._reported:
-            return
-        if self._columns[topic].is_mirrored or any(rows.key(index) is not None for index in deletions):
-            self._reported.add(topic)
-            self._results.report(history_notice(self.step, topic))
 
     def add(
         self, topic: str, table: pa.Table, rows: RowGroup, dead: dict[int, str], keys: Mapping[int, str] | None = None

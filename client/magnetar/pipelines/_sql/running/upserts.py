@@ -23,13 +23,16 @@ class Upserts:
 
     Args:
         columns: The key columns. Without any, the step has a single result, whose key is the name of the step.
+            None means that the ids are the keys of a table's rows, which the results keep.
         is_unique: Whether the query ensures that no two results have the same values in these columns. Otherwise, the
             state also has a row for each key, so that a second result with that key is noticed.
     """
 
-    def __init__(self, state: StepState, step: str, columns: Sequence[str], *, is_sink: bool, is_unique: bool) -> None:
+    def __init__(
+        self, state: StepState, step: str, columns: Sequence[str] | None, *, is_sink: bool, is_unique: bool
+    ) -> None:
         self._step, self._columns, self._is_sink = step, columns, is_sink
-        self._column = columns[0] if len(columns) == 1 and not is_sink else None
+        self._column = columns[0] if columns and len(columns) == 1 and not is_sink else None
         self._is_unique = is_unique
         self._published, self._keys = state.space("published"), state.space("keys")
 
@@ -58,7 +61,7 @@ class Upserts:
         by_id: dict[str, list[str]] = {}
         upserts = []
         for row, id in zip(rows, ids, strict=True):
-            key, payload = self.key_of(row), to_json(row)
+            key, payload = _row_key(id) if self._columns is None else self.key_of(row), to_json(row)
             if key in digests or (key not in former and self._is_tracked(key) and self._take(key)):
                 raise ValueError(
                     f"two results have the key {key}, so one would overwrite the other: choose key columns that "
@@ -89,3 +92,9 @@ class Upserts:
         is_taken = self._keys.get(key) is not None
         self._keys.changes[key] = ""
         return is_taken
+
+
+def _row_key(id: str) -> str:
+    if (key := str(json.loads(id))).startswith("\0"):
+        raise ValueError("a result cannot keep a key that is not text: name the key columns with key=")
+    return key
