@@ -359,11 +359,12 @@ def test_a_subscription_of_the_other_type_is_refused(cluster: Any) -> None:
 # --- subscriptions ---
 
 
-def test_produce_reports_an_idempotency_key_that_had_another_payload(cluster: Any) -> None:
+def test_produce_refuses_an_idempotency_key_that_had_another_payload(cluster: Any) -> None:
     command = "produce", "reused", "--idempotency-key", "march", "-m", "rent", "-m"
-    assert "payload_differs" not in asked(cluster, *command, "food")
-    assert asked(cluster, *command, "tea")["payload_differs"] == 1
-    assert "1 message not stored" in cluster.call(*command, "tea").err
+    assert asked(cluster, *command, "food")["messages"] == asked(cluster, *command, "food")["messages"] == 2
+    refused = cluster.call(*command, "tea")
+    assert refused.code != 0
+    assert "already used for another payload" in refused.err
 
 
 def test_produce_gives_every_message_the_properties(cluster: Any) -> None:

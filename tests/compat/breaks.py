@@ -16,6 +16,8 @@ class Edit(NamedTuple):
 
 
 REMOVED: dict[str, str] = {
+    "*strict?idempotency*": "Remove the policy, because a reused idempotency key is always an error",
+    "*.payload_differs": "Catch `IdempotencyKeyReused`, whose `first_id` is the id that `send` returned",
     "*.OrderRefused*": "Write `OperationRefused`, which was another name of the same class",
     "*(catch_up)": "Remove the argument, because a missed periodic message is always published",
     "*.run(await_returned)": "Return None from a handler whose work should outlive the message",
@@ -29,5 +31,12 @@ EDITS: list[Edit] = [
         'cron="30 6 * * *", timezone="Europe/Berlin", catch_up="2d"',
         'cron="* * * * *", timezone="Europe/Berlin"',
         "Remove `catch_up`. A new name waits for its next time",
+    ),
+    Edit(
+        "docs/clients/idempotency.md",
+        "```sh\nmagnetar topics policy bills --strict-idempotency on | grep strict\n```\n\n"
+        "```text\nstrict-idempotency ... on ...\n```\n",
+        "",
+        "Remove the policy, because a reused idempotency key is always an error",
     ),
 ]

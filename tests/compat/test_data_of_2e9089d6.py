@@ -114,8 +114,7 @@ def test_the_backup_has_the_settings_for_repair(backup):
 
 
 @everywhere
-def test_repeats_return_the_kept_ids_even_under_the_strict_policy(client, kept, name):
-    client.admin.topics.policy("payments", strict_idempotency="on")
+def test_repeats_return_the_kept_ids(client, kept, name):
     with client.producer("payments") as producer:
         ids = [
             producer.send(b"%d" % n, key=f"c{n}" if n % 2 else None, idempotency_key=f"request-{n}") for n in range(8)

@@ -604,21 +604,28 @@ def test_a_row_is_locked_again_after_the_rollback_of_a_savepoint(postgres_url):
             assert not is_locked(postgres_url)
 
 
-def test_a_row_with_a_refused_idempotency_key_is_not_overtaken(sqlite_url, client, topic):
-    client.admin.topics.create(topic)
-    client.admin.topics.policy(topic, strict_idempotency="on")
-    with client.producer(topic) as producer:
-        producer.send(b"first", key="k", idempotency_key="reused")
-    with transaction(sqlite_url) as connection:
+def test_a_row_that_reuses_an_idempotency_key_is_set_aside(url, client, topic):
+    def published() -> list[bytes]:
+        relayed(url, client)
+        with client.reader(topic, start="earliest", stop="latest") as reader:
+            return [one.payload for one in reader]
+
+    with transaction(url) as connection:
+        Outbox(topic).send(connection, b"first", key="k", idempotency_key="reused")
         Outbox(topic).send(connection, b"refused", key="k", idempotency_key="reused")
         Outbox(topic).send(connection, b"later", key="k")
-        Outbox(topic).send(connection, b"unrelated", key="other")
-    Relay(sqlite_url, client).run(wait=False)
-    with client.reader(topic, start="earliest", stop="latest") as reader:
-        assert [one.payload for one in reader] == [b"first", b"unrelated"]
-    found = status(sqlite_url)
-    assert (found.rows, found.failed_rows) == (2, 1)
+    assert published() == [b"first", b"later"]
+    found = status(url)
+    assert (found.rows, found.failed_rows) == (1, 1)
     assert "another payload" in found.failures[0].error
+    client.admin.topics.delete(topic)  # The key is forgotten, as after the window.
+    with transaction(url) as connection:
+        assert connection.execute("SELECT retry_at FROM magnetar_outbox").fetchall() == [(None,)]
+        Outbox(topic).send(connection, b"next", key="k")
+    assert published() == [b"next"]
+    with transaction(url) as connection:
+        connection.execute("UPDATE magnetar_outbox SET idempotency_key = 'new', error = NULL")
+    assert published() == [b"next", b"refused"]
 
 
 def test_a_session_can_send_with_an_incomplete_new_object_and_during_a_flush(sqlite_url):

@@ -19,19 +19,14 @@ async def test_a_repeated_post_returns_the_first_ids_at_any_gateway(gateway, sta
     ]
 
 
-async def test_another_body_and_a_derived_key_are_reported_and_a_policy_refuses_them(gateway, client):
+async def test_another_body_and_a_derived_key_are_refused(gateway):
     ids = await gateway.publish("1\n2\n", {**JSONL, "Idempotency-Key": "r"})
     requests = ("1\n3\n", {**JSONL, "Idempotency-Key": "r"}), ("4", {"Idempotency-Key": "r/2"})
-    assert [(await gateway.post(*one)).json() for one in requests] == [
-        {"ids": ids, "payload_differs": [1]},
-        {"ids": ids[1:], "payload_differs": [0]},
-    ]
     request = pb.PublishRequest(topic=gateway.topic, messages=[pb.NewMessage(payload=b"5", idempotency_key="r")])
-    assert (await gateway.Publish(request)).payload_differs == [0]
-    await client.admin.topics.policy(gateway.topic, strict_idempotency="on")
     responses = [await gateway.post(*one) for one in requests]
     assert [refusal(one)[:2] for one in responses] == [(422, "idempotency_key_reused")] * 2
     assert responses[0].json()["error"]["outcomes"] == ["stored", "refused"]
+    assert f"first_id=`{ids[1]}`" in responses[1].json()["error"]["message"]
     with pytest.raises(grpc.aio.AioRpcError, match="another payload"):
         await gateway.Publish(request)
     assert (await gateway.post("1\n2\n", {**JSONL, "Idempotency-Key": "r"})).json() == {"ids": ids}

@@ -92,10 +92,18 @@ class InvalidArgument(MagnetarError, ValueError):
 
 
 class IdempotencyKeyReused(InvalidArgument):
-    """A message was not stored, because its idempotency key belongs to a message with another payload.
+    """A message was not stored, because its idempotency key belongs to another payload or to a cancelled message.
 
-    Only a topic with the policy `strict_idempotency` raises this error. See also `MessageId.payload_differs`.
+    Attributes:
+        first_id: The id of the message that has the key.
     """
+
+    def __init__(self, message: str, first_id: "MessageId | None" = None) -> None:
+        super().__init__(message)
+        self.first_id = first_id
+
+    def again(self) -> Self:
+        return type(self)(self.args[0], self.first_id)
 
 
 class MessageTooLarge(MagnetarError):

@@ -17,11 +17,10 @@ _END = 1 << 64
 class _Received:
     """Gives the id of a received message room for the version of the cursor that delivered it.
 
-    The id that a send returns has room for `payload_differs`. Neither is a field of the id, so they take no part in
-    comparisons, hashes or text.
+    That is not a field of the id, so it takes no part in comparisons, hashes or text.
     """
 
-    __slots__ = ("_cursor_version", "_generation", "_payload_differs")
+    __slots__ = ("_cursor_version", "_generation")
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,14 +59,6 @@ class MessageId(_Received):
             return str(self)
         return f"{self}@{version:014x}" + (f".{generation}" if (generation := generation_of(self)) else "")
 
-    @property
-    def payload_differs(self) -> bool:
-        """Whether the send that returned this id reused the idempotency key of a message with another payload.
-
-        If so, this is the id of that earlier message, and the new payload was not stored.
-        """
-        return getattr(self, "_payload_differs", False)
-
     def __str__(self) -> str:
         return f"{self.shard}:{'-' if self.offset is None else self.offset}"
 
@@ -98,13 +89,6 @@ def received_id(shard: int, offset: int, cursor_version: int, generation: int | 
     id = MessageId(shard, offset)
     object.__setattr__(id, "_cursor_version", cursor_version)
     object.__setattr__(id, "_generation", generation)
-    return id
-
-
-def id_of_other_payload(shard: int, offset: int | None) -> MessageId:
-    """Returns the id for a repeat whose first message has another payload."""
-    id = MessageId(shard, offset)
-    object.__setattr__(id, "_payload_differs", True)
     return id
 
 

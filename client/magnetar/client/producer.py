@@ -401,7 +401,7 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):  # noqa: UP046
             idempotency_key: A text of up to 255 bytes that identifies the message, such as the id of a request. If any
                 producer has stored a message with the same `key` and idempotency key within the topic's
                 `idempotency_window` (10 minutes by default), nothing is stored, and that message's id is returned. If
-                that message has another payload, the id has `payload_differs`, or a policy raises IdempotencyKeyReused.
+                that message has another payload, or was scheduled and cancelled, the call raises IdempotencyKeyReused.
                 An int or a UUID is sent as its text. The key cannot be combined with `sequence`.
 
         Returns:
@@ -695,7 +695,6 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):  # noqa: UP046
         try:
             is_scheduled = any(one.due_us is not None for one in messages)
             target = cast("Producer[Any]", await self._scheduled.producer()) if is_scheduled else self
-            target._router.keeps_key_order = True
             await call.run(partial(self._enqueue_ordered, target), target._router.batching, target._lifetime)
         except MagnetarError as error:
             if target is None and self._lifetime.over is None and not isinstance(error, (*OUTAGES, TopicNotFound)):

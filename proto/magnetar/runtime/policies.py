@@ -217,11 +217,6 @@ POLICIES: Mapping[str, PolicySetting] = {
         "How long a repeated idempotency key is recognized.",
         zero="none",
     ),
-    "strict_idempotency": PolicySetting(
-        Kind.CHOICE, "keeping.strict_idempotency", "strict idempotency",
-        "on: a repeated idempotency key with another payload is an error.",
-        choices=ON_OFF,
-    ),
     "max_message_bytes": PolicySetting(
         Kind.SIZE, "keeping.max_message_bytes", "maximum message size",
         "Allow larger messages and batches than the brokers do, up to 64MiB.",

@@ -153,18 +153,20 @@ class Error(_message.Message):
     def __init__(self, reason: _Optional[_Union[ErrorReason, str]] = ..., message: _Optional[str] = ..., owner: _Optional[str] = ..., retry_after_ms: _Optional[int] = ..., primary: _Optional[str] = ..., repeats: _Optional[_Iterable[_Union[RepeatedMessage, _Mapping]]] = ...) -> None: ...
 
 class RepeatedMessage(_message.Message):
-    __slots__ = ("index", "shard_id", "offset", "payload_differs", "is_refused")
+    __slots__ = ("index", "shard_id", "offset", "payload_differs", "is_refused", "is_cancelled")
     INDEX_FIELD_NUMBER: _ClassVar[int]
     SHARD_ID_FIELD_NUMBER: _ClassVar[int]
     OFFSET_FIELD_NUMBER: _ClassVar[int]
     PAYLOAD_DIFFERS_FIELD_NUMBER: _ClassVar[int]
     IS_REFUSED_FIELD_NUMBER: _ClassVar[int]
+    IS_CANCELLED_FIELD_NUMBER: _ClassVar[int]
     index: int
     shard_id: int
     offset: int
     payload_differs: bool
     is_refused: bool
-    def __init__(self, index: _Optional[int] = ..., shard_id: _Optional[int] = ..., offset: _Optional[int] = ..., payload_differs: bool = ..., is_refused: bool = ...) -> None: ...
+    is_cancelled: bool
+    def __init__(self, index: _Optional[int] = ..., shard_id: _Optional[int] = ..., offset: _Optional[int] = ..., payload_differs: bool = ..., is_refused: bool = ..., is_cancelled: bool = ...) -> None: ...
 
 class Range(_message.Message):
     __slots__ = ("start", "end")

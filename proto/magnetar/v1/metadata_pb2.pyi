@@ -678,7 +678,7 @@ class ScalingPolicy(_message.Message):
     def __init__(self, auto: _Optional[_Union[AutoScaling, str]] = ..., min_shards: _Optional[int] = ..., max_shards: _Optional[int] = ..., split_above: _Optional[int] = ...) -> None: ...
 
 class KeepingPolicy(_message.Message):
-    __slots__ = ("retention_us", "retention_bytes", "ttl_us", "quota_bytes", "quota_action", "expire_subscriptions_us", "cleanup", "compaction_lag_us", "compaction_max_lag_us", "compaction_ratio", "tombstone_retention_us", "compare_keys", "erase_deleted", "idempotency_window_us", "strict_idempotency", "pulsar_deduplication", "pulsar_schemas", "max_message_bytes")
+    __slots__ = ("retention_us", "retention_bytes", "ttl_us", "quota_bytes", "quota_action", "expire_subscriptions_us", "cleanup", "compaction_lag_us", "compaction_max_lag_us", "compaction_ratio", "tombstone_retention_us", "compare_keys", "erase_deleted", "idempotency_window_us", "pulsar_deduplication", "pulsar_schemas", "max_message_bytes")
     RETENTION_US_FIELD_NUMBER: _ClassVar[int]
     RETENTION_BYTES_FIELD_NUMBER: _ClassVar[int]
     TTL_US_FIELD_NUMBER: _ClassVar[int]
@@ -693,7 +693,6 @@ class KeepingPolicy(_message.Message):
     COMPARE_KEYS_FIELD_NUMBER: _ClassVar[int]
     ERASE_DELETED_FIELD_NUMBER: _ClassVar[int]
     IDEMPOTENCY_WINDOW_US_FIELD_NUMBER: _ClassVar[int]
-    STRICT_IDEMPOTENCY_FIELD_NUMBER: _ClassVar[int]
     PULSAR_DEDUPLICATION_FIELD_NUMBER: _ClassVar[int]
     PULSAR_SCHEMAS_FIELD_NUMBER: _ClassVar[int]
     MAX_MESSAGE_BYTES_FIELD_NUMBER: _ClassVar[int]
@@ -711,11 +710,10 @@ class KeepingPolicy(_message.Message):
     compare_keys: bool
     erase_deleted: bool
     idempotency_window_us: int
-    strict_idempotency: bool
     pulsar_deduplication: bool
     pulsar_schemas: str
     max_message_bytes: int
-    def __init__(self, retention_us: _Optional[int] = ..., retention_bytes: _Optional[int] = ..., ttl_us: _Optional[int] = ..., quota_bytes: _Optional[int] = ..., quota_action: _Optional[_Union[QuotaAction, str]] = ..., expire_subscriptions_us: _Optional[int] = ..., cleanup: _Optional[_Union[Cleanup, str]] = ..., compaction_lag_us: _Optional[int] = ..., compaction_max_lag_us: _Optional[int] = ..., compaction_ratio: _Optional[float] = ..., tombstone_retention_us: _Optional[int] = ..., compare_keys: bool = ..., erase_deleted: bool = ..., idempotency_window_us: _Optional[int] = ..., strict_idempotency: bool = ..., pulsar_deduplication: bool = ..., pulsar_schemas: _Optional[str] = ..., max_message_bytes: _Optional[int] = ...) -> None: ...
+    def __init__(self, retention_us: _Optional[int] = ..., retention_bytes: _Optional[int] = ..., ttl_us: _Optional[int] = ..., quota_bytes: _Optional[int] = ..., quota_action: _Optional[_Union[QuotaAction, str]] = ..., expire_subscriptions_us: _Optional[int] = ..., cleanup: _Optional[_Union[Cleanup, str]] = ..., compaction_lag_us: _Optional[int] = ..., compaction_max_lag_us: _Optional[int] = ..., compaction_ratio: _Optional[float] = ..., tombstone_retention_us: _Optional[int] = ..., compare_keys: bool = ..., erase_deleted: bool = ..., idempotency_window_us: _Optional[int] = ..., pulsar_deduplication: bool = ..., pulsar_schemas: _Optional[str] = ..., max_message_bytes: _Optional[int] = ...) -> None: ...
 
 class Replicas(_message.Message):
     __slots__ = ("ensemble_size", "write_quorum", "ack_quorum")

@@ -2,7 +2,7 @@
 
 1. A batch whose keys are all new is appended at once. For any other batch, the protocol stops reading from the
    producer, awaits `repeats`, and has the client resend the batch without those messages. A repeat with another
-   payload is not stored either. It is marked, and the policy decides whether the client treats it as an error.
+   payload is not stored either. It is marked, and the client raises an error for it.
 2. Keys are forgotten only when they have left the topic's window. At the limit, new keys are refused instead.
 3. A child fetches the keys of its slots from its sealed parents, stores them, and then tells the parents so. A parent
    keeps its keys, and is not retired, until all its children have done that or the keys have left the window. A parent
@@ -160,13 +160,11 @@ class IdempotencyKeys(ShardFeature):
             return []  # The shard was sealed meanwhile, and its children have the keys.
         if not keys.in_flight.isdisjoint(fingerprints):
             await shard.wait_for_pending()
-        policy = await self._policy(shard)
-        since_us, checksums, found = _window_start_us(shard, policy), checksums_in(batch), []
+        since_us, checksums, found = _window_start_us(shard, await self._policy(shard)), checksums_in(batch), []
         for one, index in fingerprints.items():
             if (first := keys.first_message(one, since_us)) is not None:
                 repeat = common_pb2.RepeatedMessage(index=index, shard_id=first.shard_id, offset=first.offset)
-                repeat.payload_differs = first.checksum not in (0, checksums[index])
-                repeat.is_refused = repeat.payload_differs and bool(policy.strict_idempotency)
+                repeat.payload_differs = repeat.is_refused = first.checksum not in (0, checksums[index])
                 found.append(repeat)
         if found:
             await shard.confirm_owner()  # The topic may have been deleted and recreated without this broker.

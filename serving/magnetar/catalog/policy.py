@@ -54,7 +54,6 @@ DEFAULT = Policy(
         tombstone_retention_us=CompactionRules().tombstone_retention_us,
         compare_keys=None,  # This means on. An older peer reports the same, so the clusters' policies stay equal.
         idempotency_window_us=None,  # For the same reason, this stands for WINDOW_DEFAULT_US.
-        strict_idempotency=None,  # This means off.
         erase_deleted=None,  # This means off.
         pulsar_deduplication=None,  # This means off.
         pulsar_schemas=None,  # This stands for SCHEMA_RULE_DEFAULT.

@@ -119,14 +119,13 @@ async def differing(client, **options) -> list[bool]:
             for number, one in enumerate(KEYS)
         )  # fmt: skip
         results = await asyncio.gather(*sends, return_exceptions=True)
-    return [type(one) if isinstance(one, Exception) else one.payload_differs for one in results]
+    return [isinstance(one, IdempotencyKeyReused) for one in results]
 
 
-async def test_another_payload_is_reported_after_takeovers_and_splits(cluster, broker, client, caplog):
+async def test_another_payload_is_refused_after_takeovers_and_splits(cluster, broker, client):
     await send(client)
     assert await differing(client) == [True, False, False] * 20
     assert sampled(broker.metrics.idempotency.reused, "magnetar_broker_reused_idempotency_keys_total") == 20
-    assert 1 <= caplog.text.count("already used for another payload") <= 4
     for name in ("from-the-log", "from-snapshots"):
         broker = await replace(cluster, broker, name)
         async with connect(broker.address, timeout=PATIENCE_S) as other:
@@ -136,14 +135,31 @@ async def test_another_payload_is_reported_after_takeovers_and_splits(cluster, b
 
 
 @pytest.mark.parametrize("options", [{}, {"deliver_after": 3600}])
-async def test_a_policy_refuses_only_the_messages_with_another_payload(client, options):
-    await client.admin.namespaces.policy("public/default", strict_idempotency="on")
+async def test_only_the_messages_with_another_payload_are_refused(client, options):
     await send(client, **options)
-    assert await differing(client, **options) == [IdempotencyKeyReused, False, False] * 20
+    assert await differing(client, **options) == [True, False, False] * 20
+
+
+async def test_a_redelivered_handler_whose_payload_has_a_timestamp_gets_the_first_id(client):
+    ids = []
+    async with (
+        client.queue_consumer("placed", subscription="billing") as consumer,
+        client.producer("placed") as orders,
+        client.producer(TOPIC) as producer,
+    ):
+        await orders.send(b"7")
+        for time in range(2):
+            order = await consumer.receive()
+            try:
+                ids.append(await producer.send(b"paid at %d" % time, idempotency_key=str(order.id)))
+                consumer.nack(order, delay=0)
+            except IdempotencyKeyReused as error:
+                ids.append(pickle.loads(pickle.dumps(error)).first_id)
+    assert ids == [ids[0]] * 2
+    assert len(await stored(client)) == 1
 
 
 async def test_a_client_that_cannot_refuse_single_repeats_gets_an_error_too(client, monkeypatch):
-    await client.admin.topics.policy(TOPIC, strict_idempotency="on")
     request = broker_pb2.OpenProducer
     monkeypatch.setattr(broker_pb2, "OpenProducer", lambda knows_refused_repeats, **fields: request(**fields))
     async with client.producer(TOPIC) as producer:

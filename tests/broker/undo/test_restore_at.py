@@ -149,7 +149,7 @@ async def test_compaction_is_undone_and_not_repeated(cluster):
 
 async def test_a_restored_topic_treats_repeats_as_before(cluster):
     await cluster.send("t", [0])
-    settings = {"strict_idempotency": "on", "pulsar_deduplication": "on", "pulsar_schemas": "full"}
+    settings = {"pulsar_deduplication": "on", "pulsar_schemas": "full"}
     before = await cluster.admin.topics.policy("t", idempotency_window="1d", **settings)
     at = await cluster.moment()
     await cluster.admin.topics.delete("t")

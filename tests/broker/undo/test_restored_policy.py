@@ -14,7 +14,7 @@ SETTINGS = {
     "offload_after": 0, "local_retention": 0, "local_bytes": 10**9,
     "cleanup": "delete", "compaction_lag": "1h", "compaction_max_lag": "2d", "compaction_ratio": 0.3,
     "tombstone_retention": "5h", "compare_keys": "off", "erase_deleted": "on",
-    "idempotency_window": "1d", "strict_idempotency": "on", "pulsar_deduplication": "on", "pulsar_schemas": "full",
+    "idempotency_window": "1d", "pulsar_deduplication": "on", "pulsar_schemas": "full",
     "geo": "off", "geo_subscriptions": ["billing"], "max_message_bytes": "16MiB",
 }  # fmt: skip
 RESET = {"retention", "retention_bytes", "ttl", "quota_bytes", "expire_subscriptions", "cleanup"}

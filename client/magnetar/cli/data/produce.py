@@ -124,7 +124,7 @@ def produce(
         return _delete(topic, delete, others, output, server, timeout, dry_run=dry_run)
     _check_usage(files, message, key, key_column, format, sent_as, delimiter, header, schema)
     reading = Reading(format, key_column, sent_as, _codec(encoding), _separator(delimiter), header)
-    stored, reused = _Stored(), list[int]()
+    stored = _Stored()
 
     def messages(size_bytes_max: int = DEFAULT_MESSAGE_BYTES) -> AsyncIterator[Group]:
         if message:
@@ -140,7 +140,7 @@ def produce(
             if not schema:
                 await warn_if_schema_is_unused(client, topic, first[0][0])
             async with producer:
-                await _send(producer, first, groups, stored.add, due, idempotency_key, reused.append, properties)
+                await _send(producer, first, groups, stored.add, due, idempotency_key, properties)
 
     async def check(groups: AsyncIterator[Group]) -> None:
         _check_destination(topic, due, idempotency_key)
@@ -154,7 +154,7 @@ def produce(
         run_with_client(server, timeout, lambda client: check(with_schema(client, topic, messages())))
     else:
         run(check(messages()))
-    return _show(topic, stored.count, due, output, dry_run=dry_run, reused=sum(reused))
+    return _show(topic, stored.count, due, output, dry_run=dry_run)
 
 
 async def _size_limit(client: Client, producer: Producer) -> int:
@@ -225,16 +225,13 @@ def _check_destination(topic: str, due: datetime | None, idempotency_key: str | 
         due_time_us(due, None)
 
 
-def _show(topic: str, stored: int, due: datetime | None, output: Output, *, dry_run: bool, reused: int = 0) -> None:
+def _show(topic: str, stored: int, due: datetime | None, output: Output, *, dry_run: bool) -> None:
     if output is Output.json:
-        differing = {"payload_differs": reused} if reused else {}
         scheduled = {} if due is None else {"deliver_at": due.isoformat()}
-        emit_json({"topic": topic, "messages": stored, "dry_run": dry_run, **scheduled, **differing})
+        emit_json({"topic": topic, "messages": stored, "dry_run": dry_run, **scheduled})
         return
     when = "" if due is None else f", to be delivered at {due.isoformat(timespec='seconds')}"
-    if reused:
-        note(f"{_messages(reused)} not stored, because the idempotency key was already used for another payload")
-    note(f"{_messages(stored - reused)} " + (f"would be sent to {topic}" if dry_run else f"stored in {topic}") + when)
+    note(f"{_messages(stored)} " + (f"would be sent to {topic}" if dry_run else f"stored in {topic}") + when)
 
 
 def _due_time(at: str | None, after: float | None) -> datetime | None:
@@ -319,7 +316,6 @@ async def _send(
     on_stored: Callable[[int], None],
     due: datetime | None = None,
     idempotency_key: str | None = None,
-    on_reused: Callable[[int], None] = lambda messages: None,
     properties: Mapping[str, str] | None = None,
 ) -> None:
     """Sends the groups in order, several at a time.
@@ -342,14 +338,12 @@ async def _send(
             await send_many(payloads, keys=keys)
         else:
             rows = zip(payloads, keys or [None] * len(payloads), own_keys, strict=False)
-            ids = await asyncio.gather(
+            await asyncio.gather(
                 *(
                     producer.send(payload, key=key, properties=properties, deliver_at=due, idempotency_key=own)
                     for payload, key, own in rows
                 )
             )
-            if reused := sum(id.payload_differs for id in ids):
-                on_reused(reused)
         if before is not None:
             await before  # Count only a contiguous prefix of the input, so that the user can resume after it.
         on_stored(len(payloads))

@@ -52,7 +52,6 @@ class PolicyValues(TypedDict, total=False):
     geo_subscriptions: str | Sequence[str] | None
     compare_keys: str | None
     idempotency_window: float | timedelta | str | None
-    strict_idempotency: str | None
     pulsar_deduplication: str | None
     pulsar_schemas: str | None
     erase_deleted: str | None
@@ -195,7 +194,6 @@ class PolicyDescription:
         compare_keys: Whether a partition looks for older values of its keys in the other partitions before it deletes
             messages: `on` or `off`. Only tables need this. A compacted topic ignores the setting, and always looks.
         idempotency_window: How long after a message was stored a send with the same idempotency key is a repeat.
-        strict_idempotency: Whether a repeated idempotency key with another payload is an error: `on` or `off`.
         pulsar_deduplication: Whether the broker drops repeated sequence ids of Pulsar's producers: `on` or `off`.
         pulsar_schemas: How the schema of a Pulsar client must relate to the topic's schemas: `backward`, `forward` or
             `full`, each optionally followed by `-transitive`, or `none` or `identical`.
@@ -232,7 +230,6 @@ class PolicyDescription:
     idempotency_window: timedelta = timedelta(microseconds=WINDOW_DEFAULT_US)
     pulsar_deduplication: str = "off"
     pulsar_schemas: str = SCHEMA_RULE_DEFAULT
-    strict_idempotency: str = "off"
     erase_deleted: str = "off"
     max_message_bytes: int = 0
     below_policy: CopyShortfall | None = field(default=None, compare=False)

@@ -115,7 +115,6 @@ class Batch(Completion):
         tombstones: The indices of the messages that delete their keys, or None if there are none.
         fingerprints: The fingerprints of the messages' idempotency keys, each with its message's index, in the order of
             the messages. None if there are none.
-        payloads_differ: Whether the messages repeat the idempotency keys of messages with other payloads.
         is_awaited: Whether a caller does nothing else until the batch is stored, as in `send`.
         tag: The tag of the transaction to which all messages of the batch belong, or empty bytes.
     """
@@ -137,7 +136,6 @@ class Batch(Completion):
         "offsets",
         "parent_last",
         "payloads",
-        "payloads_differ",
         "previous",
         "properties",
         "sent_to",
@@ -171,7 +169,7 @@ class Batch(Completion):
         self.moved: list[tuple[Batch, int]] | None = None
         self.tombstones: list[int] | None = None
         self.fingerprints: dict[bytes, int] | None = None
-        self.payloads_differ = self.is_awaited = False
+        self.is_awaited = False
         self.tag = b""
 
     # --- adding messages ---

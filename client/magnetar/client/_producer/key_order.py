@@ -3,7 +3,8 @@
 1. Messages are sent in *waves*. A wave forms one batch for each shard, and a broker stores a batch whole or not at all.
    The next wave is sent when all messages of this one have an outcome.
 2. If a broker rejects a batch, its messages are sent again one by one, to find those that it rejects.
-3. After a message was refused, the later messages of its key are not sent.
+3. After a message was refused, the later messages of its key are not sent. A reused idempotency key is the
+   exception: that message is never sent again, so nothing waits for it.
 4. An outage, the deletion of the topic or the end of the producer is the fault of no message, and interrupts the call.
 """
 
@@ -17,6 +18,7 @@ from magnetar.client._producer.batching import Batching, properties_size
 from magnetar.client._producer.receipts import Receipt
 from magnetar.client.errors import (
     ClientClosed,
+    IdempotencyKeyReused,
     MagnetarError,
     NotAuthenticated,
     NotPrimary,
@@ -47,11 +49,13 @@ class OrderedOutcomes:
     Attributes:
         confirmed: The messages that are durable.
         refused: The messages that are not stored, with their errors. The earlier messages of their keys are confirmed.
+        reused: The messages that are not stored because of their idempotency keys, with their errors.
         interruption: The error that ended the call. Messages without an outcome may or may not be stored.
     """
 
     confirmed: set[int] = field(default_factory=set)
     refused: dict[int, MagnetarError] = field(default_factory=dict)
+    reused: dict[int, IdempotencyKeyReused] = field(default_factory=dict)
     interruption: MagnetarError | None = None
 
 
@@ -106,6 +110,8 @@ class KeyOrderedSend:
             try:
                 await result
                 self.outcomes.confirmed.add(index)
+            except IdempotencyKeyReused as error:
+                self.outcomes.reused[index] = error
             except MagnetarError as error:
                 refused.append((index, error))
         for _, refusal in refused:

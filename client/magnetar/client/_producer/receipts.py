@@ -22,7 +22,7 @@ from typing import overload
 from magnetar.client._core.completion import Completion
 from magnetar.client._producer.batching import Batch
 from magnetar.client.errors import MagnetarError
-from magnetar.client.message_id import MessageId, id_of_other_payload
+from magnetar.client.message_id import MessageId
 
 
 def wait_for_end(completion: Completion, members: int = 1) -> Generator[object]:
@@ -126,8 +126,6 @@ class Receipt:
         if batch.error is not None:
             batch.listened += self._see(batch)
             raise batch.error.again()
-        if batch.payloads_differ:
-            return id_of_other_payload(batch.shard, batch.offset_of(self._index))
         return MessageId(batch.shard, batch.offset_of(self._index))
 
     def exception(self) -> MagnetarError | None:

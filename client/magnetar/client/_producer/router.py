@@ -80,7 +80,6 @@ class Router:
         next_sequence: The next sequence number for messages that the application does not number. All shards share this
             counter.
         counted: Whether a message that the application did not number has been sent.
-        keeps_key_order: Whether a refused idempotency key fails its whole batch, so that no message overtakes it.
         keyless_slot: The slot of all keyless messages if the producer has a name or identity, so that they stay in
             order.
         pending: The unconfirmed bytes, plus the bytes granted to senders that have not resumed yet.
@@ -124,7 +123,6 @@ class Router:
         self.batching = batching
         self.next_sequence = 0
         self.counted = False
-        self.keeps_key_order = False
         self.pending = 0
         self.max_pending = max_pending
         self.waiting = 0

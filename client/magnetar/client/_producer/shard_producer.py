@@ -13,7 +13,7 @@ from typing import Protocol
 from magnetar.client._core.stored_sequences import StoredSequences
 from magnetar.client._producer.batching import Batch, Batching, PendingBatches
 from magnetar.client._producer.inflight import Known, ParentRange, ProducerChain, covered_by_parents
-from magnetar.client._producer.repeats import ReuseWarnings, refused_whole, without_repeats
+from magnetar.client._producer.repeats import without_repeats
 from magnetar.client._producer.sequences import left_out
 from magnetar.client._producer.topic_rules import without_mixed_keys
 from magnetar.client._transport.broker_error import (
@@ -41,7 +41,6 @@ class ShardProducerOwner(Protocol):
         next_sequence: The next sequence number for messages that the application does not number. All shards share this
             counter.
         counted: Whether a message that the application did not number has been sent.
-        keeps_key_order: Whether a refused idempotency key fails its whole batch, so that no message overtakes it.
         keyless_slot: The slot of all keyless messages, or None if each batch has its own.
         waiting: The number of senders that wait for capacity.
         throttled_at: The event loop time at which a broker last reported that a rate limit delays its responses.
@@ -56,7 +55,6 @@ class ShardProducerOwner(Protocol):
     batching: Batching
     next_sequence: int
     counted: bool
-    keeps_key_order: bool
     keyless_slot: int | None
     waiting: int
     throttled_at: float
@@ -102,7 +100,6 @@ class ShardProducer(ShardLink[ProduceStream]):
         """The quota error for which the broker is holding producers back, or None if none is known."""
         self.sent_tag = b""
         self._producer = owner
-        self._reuse_warnings = ReuseWarnings()
         self._batches_max = math.inf
         """The limit on batches in flight. A repeated idempotency key lowers it, and each stored batch raises it.
 
@@ -295,11 +292,8 @@ class ShardProducer(ShardLink[ProduceStream]):
         if refused.reason == REPEATED:
             self._batches_max = BATCHES_IN_FLIGHT
             refused.one_batch = True
-            if self._producer.keeps_key_order and any(one.is_refused for one in refused.repeats):
-                rejected = self._replace(sequence, lambda batch: refused_whole(batch, self.topic))
-            elif refused.repeats:
+            if refused.repeats:
                 rejected = self._replace(sequence, lambda batch: without_repeats(batch, refused.repeats, self.topic))
-                self._reuse_warnings.note(refused.repeats, self.topic)
         elif refused.reason == ERROR_REASON_INVALID_ARGUMENT and self.chain.replace(sequence, self._separated):
             refused.one_batch = True
         elif sequence >= 0 and refused.reason in OF_ONE_BATCH:

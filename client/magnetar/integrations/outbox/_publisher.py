@@ -5,6 +5,8 @@
 2. An outage ends the attempt. It is the fault of no row, so all unconfirmed rows stay as they are.
 3. The deletion of the topic ends the attempt too. The next attempt opens a new producer, which creates the topic again
    if it may, and registers the schemas.
+4. A row that reuses an idempotency key is set aside, and the later rows of its key are sent. A retry would publish it
+   once the topic has forgotten the key, although the application has asked for one message with that key.
 """
 
 from collections.abc import Iterable, Sequence
@@ -27,16 +29,18 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 @dataclass(slots=True)
 class Outcome:
-    """What became of some rows. A row that is neither confirmed nor failed is read again later.
+    """What became of some rows. A row that is neither confirmed, failed nor set aside is read again later.
 
     Attributes:
         failed: Rows that cannot be published, with their errors. The earlier rows of their keys are confirmed.
+        set_aside: Rows whose idempotency keys belong to other messages, with their errors.
         held: The keys that have an unconfirmed row.
         outage: The error that ended the attempt, if any.
     """
 
     confirmed: list[Row] = field(default_factory=list)
     failed: list[tuple[Row, MagnetarError]] = field(default_factory=list)
+    set_aside: list[tuple[Row, MagnetarError]] = field(default_factory=list)
     held: set[bytes] = field(default_factory=set)
     outage: MagnetarError | None = None
 
@@ -93,12 +97,15 @@ class TopicPublisher:
         sent = await send_in_key_order(producer, list(messages.values()))
         ids = list(messages)
         confirmed = {ids[index] for index in sent.confirmed}
+        reused = {ids[index]: error for index, error in sent.reused.items()}
         errors |= {ids[index]: error for index, error in sent.refused.items()}
         # A new producer that does not find the topic or its schedule would not find it in the next attempt either.
         lasting = sent.interruption if is_new and isinstance(sent.interruption, TopicNotFound) else None
         for row in rows:
             if row.id in confirmed:
                 outcome.confirmed.append(row)
+            elif row.id in reused:
+                outcome.set_aside.append((row, reused[row.id]))
             else:
                 outcome.hold(row, errors.get(row.id, lasting))
         if lasting is not None:

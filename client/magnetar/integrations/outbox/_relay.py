@@ -210,10 +210,10 @@ class Relay:
                 self._table.delete(outcome.confirmed)
                 self.published += len(outcome.confirmed)
                 outcome.confirmed = []
+            self._table.set_aside(outcome.set_aside)
             self._table.mark_failed(outcome.failed)
-            for row, error in outcome.failed[:FAILURES_LOGGED_MAX]:
-                details = f"id=`{row.id}` topic=`{topic}` key=`{key_text(row.message.message_key)}`"
-                log.error("a row cannot be published, and holds back its key (%s): %s", details, error)
+            _log_rows("a row is set aside, and will not be published", outcome.set_aside)
+            _log_rows("a row cannot be published, and holds back its key", outcome.failed)
             if retries := sum(row.attempts > 0 for row, _ in outcome.failed):
                 self._no_retries_until = max(self._no_retries_until, monotonic()) + retries / FAILED_RETRIES_PER_S_MAX
             del self._busy[topic]
@@ -251,6 +251,11 @@ class Relay:
         elif self._problems.get(subject) != str(error):
             self._problems[subject] = str(error)
             log.warning("waiting for %s: %s", subject, error)
+
+
+def _log_rows(event: str, failures: Sequence[tuple[Row, MagnetarError]]) -> None:
+    for (id, _, row), error in failures[:FAILURES_LOGGED_MAX]:
+        log.error("%s (id=`%s` topic=`%s` key=`%s`): %s", event, id, row.topic, key_text(row.message_key), error)
 
 
 def _close(client: sync.Client, publisher: TopicPublisher) -> None:

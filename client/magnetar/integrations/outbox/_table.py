@@ -1,6 +1,7 @@
 """The outbox table and the statements that read and change it.
 
 A row with an `error` is *failed*. It *holds back* the other rows with the same topic and key until it is deleted.
+A failed row without `retry_at` is *set aside*: it is only reported, and holds back nothing.
 """
 
 from collections.abc import Collection, Sequence
@@ -20,6 +21,8 @@ READ_BYTES_MAX = 8 << 20
 RETRY_S_MAX = 60
 ERROR_CHARACTERS_MAX = 1_000
 FAILED_ROWS_SHOWN_MAX = 100
+
+_RETRIED = "error IS NOT NULL AND retry_at IS NOT NULL"
 
 
 class _Sql(NamedTuple):
@@ -149,7 +152,7 @@ class Table:
         One statement reads them. Its snapshot has a row only if it has the rows of all transactions that committed
         before that row was inserted, and those have lower ids.
         """
-        held = f"SELECT {self._sql.keys} FROM {TABLE} WHERE error IS NOT NULL AND message_key IS NOT NULL"
+        held = f"SELECT {self._sql.keys} FROM {TABLE} WHERE {_RETRIED} AND message_key IS NOT NULL"
         # PostgreSQL assumes that half the rows pass a CASE. For plain conditions, outdated statistics would make it
         # sort the whole table. With NOT IN, SQLite would search all failed rows for a NULL, for each row.
         condition = (
@@ -165,13 +168,13 @@ class Table:
 
     def failed_schemas(self, topic: str) -> list[str]:
         """Returns the schemas of the topic's failed rows."""
-        condition = "error IS NOT NULL AND value_schema IS NOT NULL AND topic = %s"
+        condition = f"{_RETRIED} AND value_schema IS NOT NULL AND topic = %s"
         statement = f"SELECT value_schema FROM {TABLE} WHERE {condition} GROUP BY value_schema ORDER BY min(id)"
         return [text for (text,) in self._database.execute(statement, [topic])]
 
     def with_schema(self, topic: str, schema: str, after_id: int) -> list[Row]:
-        """Returns the next rows with this topic and schema, whether they have failed or not."""
-        condition = "id > %s AND CASE WHEN topic = %s THEN value_schema = %s END"
+        """Returns the next rows with this topic and schema, failed or not, except those that are set aside."""
+        condition = f"id > %s AND CASE WHEN topic = %s AND (error IS NULL OR {_RETRIED}) THEN value_schema = %s END"
         return self._read(condition, "id", [after_id, topic, schema])
 
     def _read(self, condition: str, order: str, values: Sequence[object]) -> list[Row]:
@@ -203,8 +206,13 @@ class Table:
             alike.setdefault((row.attempts, str(error)), []).append(row)
         statement = f"UPDATE {TABLE} SET attempts = %s, error = %s, retry_at = {self._sql.later}"
         for (attempts, message), rows in alike.items():
-            text = message[:ERROR_CHARACTERS_MAX].replace("\0", "\\0").encode(errors="replace").decode()
-            self._change(statement, [attempts + 1, text, min(RETRY_S_MAX, 2 ** min(attempts, 16))], rows)
+            self._change(statement, [attempts + 1, _stored(message), min(RETRY_S_MAX, 2 ** min(attempts, 16))], rows)
+
+    def set_aside(self, failures: Sequence[tuple[Row, object]]) -> None:
+        """Stores each row's error, without a time for another attempt."""
+        statement = f"UPDATE {TABLE} SET attempts = %s, error = %s, retry_at = NULL"
+        for row, error in failures:
+            self._change(statement, [row.attempts + 1, _stored(str(error))], [row])
 
     def replace_schema(self, rows: Sequence[tuple[Row, bytes]], schema: str) -> None:
         """Gives each row the schema and its payload. Failed rows are due at once, and still hold back their keys."""
@@ -248,6 +256,10 @@ class Table:
 
 def key_text(key: bytes | None) -> str | None:
     return None if key is None else key.decode(errors="backslashreplace")
+
+
+def _stored(error: str) -> str:
+    return error[:ERROR_CHARACTERS_MAX].replace("\0", "\\0").encode(errors="replace").decode()
 
 
 def _not_among(topics: Collection[str]) -> str:

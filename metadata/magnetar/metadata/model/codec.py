@@ -742,7 +742,6 @@ def retention_policy_to_message(policy: RetentionPolicy) -> pb.KeepingPolicy:
         compare_keys=cast("bool", policy.compare_keys),  # None leaves the field unset.
         erase_deleted=cast("bool", policy.erase_deleted),
         idempotency_window_us=policy.idempotency_window_us,
-        strict_idempotency=cast("bool", policy.strict_idempotency),
         pulsar_deduplication=cast("bool", policy.pulsar_deduplication),
         pulsar_schemas=policy.pulsar_schemas,
         max_message_bytes=policy.max_message_bytes,
@@ -769,7 +768,6 @@ def retention_policy_from_message(message: pb.KeepingPolicy) -> RetentionPolicy:
         compare_keys=message.compare_keys if message.HasField("compare_keys") else None,
         max_message_bytes=given("max_message_bytes"),
         idempotency_window_us=given("idempotency_window_us"),
-        strict_idempotency=message.strict_idempotency if message.HasField("strict_idempotency") else None,
         pulsar_deduplication=message.pulsar_deduplication if message.HasField("pulsar_deduplication") else None,
         pulsar_schemas=message.pulsar_schemas if message.HasField("pulsar_schemas") else None,
     )

@@ -581,7 +581,6 @@ class RetentionPolicy:
         tombstone_retention_us: How long a tombstone is retained after it was first compacted.
         compare_keys: False stops the partitions of an uncompacted topic from comparing keys before they delete.
         idempotency_window_us: How long the idempotency key of a message is remembered. It is never 0.
-        strict_idempotency: Whether a repeated idempotency key with another payload is an error.
         erase_deleted: Whether deleted messages are erased instead of being kept for undo.
         pulsar_deduplication: Whether the broker drops repeated sequence ids of Pulsar's producers.
         pulsar_schemas: Which schemas Pulsar's clients may use. `wire/pulsar/policy.py` lists the values.
@@ -601,7 +600,6 @@ class RetentionPolicy:
     tombstone_retention_us: int | None = None
     compare_keys: bool | None = None
     idempotency_window_us: int | None = None
-    strict_idempotency: bool | None = None
     pulsar_deduplication: bool | None = None
     pulsar_schemas: str | None = None
     erase_deleted: bool | None = None

@@ -108,12 +108,10 @@ class PublishRequest(_message.Message):
     def __init__(self, topic: _Optional[str] = ..., messages: _Optional[_Iterable[_Union[NewMessage, _Mapping]]] = ..., producer: _Optional[str] = ..., sequence: _Optional[int] = ..., deliver_after_seconds: _Optional[float] = ...) -> None: ...
 
 class PublishResponse(_message.Message):
-    __slots__ = ("ids", "payload_differs")
+    __slots__ = ("ids",)
     IDS_FIELD_NUMBER: _ClassVar[int]
-    PAYLOAD_DIFFERS_FIELD_NUMBER: _ClassVar[int]
     ids: _containers.RepeatedScalarFieldContainer[str]
-    payload_differs: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, ids: _Optional[_Iterable[str]] = ..., payload_differs: _Optional[_Iterable[int]] = ...) -> None: ...
+    def __init__(self, ids: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class SubscribeRequest(_message.Message):
     __slots__ = ("open", "ack", "nack", "extend", "release", "dead_letter")

@@ -10,7 +10,7 @@ from magnetar.gateway.core.callers import Callers
 from magnetar.gateway.core.errors import Overloaded
 from magnetar.gateway.core.management import Management
 from magnetar.gateway.core.metrics import GatewayMetrics
-from magnetar.gateway.core.publishing import NewMessages, Published, Publisher
+from magnetar.gateway.core.publishing import NewMessages, Publisher
 from magnetar.gateway.core.queues import Queues
 from magnetar.gateway.core.values import JsonValues
 from magnetar.gateway.core.waits import Waits, pulls_max
@@ -57,11 +57,11 @@ class Gateway:
         for pool in (self._publisher.pool, self.callers.pool):
             await pool.close(CLOSE_S)
 
-    async def publish(self, token: str, topic: str, new: NewMessages, name: str, sequence: int | None) -> Published:
+    async def publish(self, token: str, topic: str, new: NewMessages, name: str, sequence: int | None) -> list[str]:
         """See `Publisher.publish`."""
         with self.metrics.publish_s.time():
             published = await self._publisher.publish(token, topic, new, name, sequence)
-        self.metrics.published.inc(len(published.ids))
+        self.metrics.published.inc(len(published))
         return published
 
     @asynccontextmanager

@@ -64,13 +64,6 @@ class NewMessages:
         return replace(self, properties=[own if "traceparent" in own else {**own, **context} for own in column])
 
 
-class Published(NamedTuple):
-    """The id of each message, and the indices of those whose idempotency key was used for another payload."""
-
-    ids: list[str]
-    payload_differs: Sequence[int] = ()
-
-
 class _Sender(NamedTuple):
     """An open producer. The lock makes the requests of a named producer take turns."""
 
@@ -83,7 +76,7 @@ class Publisher:
         self._callers = callers
         self.pool: Pool[_Sender] = Pool("producers", limits.producers, limits.idle_s, is_broken=_is_broken)
 
-    async def publish(self, token: str, topic: str, new: NewMessages, name: str, sequence: int | None) -> Published:
+    async def publish(self, token: str, topic: str, new: NewMessages, name: str, sequence: int | None) -> list[str]:
         """Stores the messages and returns their ids.
 
         Raises:
@@ -115,7 +108,7 @@ class Publisher:
         async with self._callers.client(token) as client:
             return await message_limit_if_missing(client, topic)
 
-    async def _send(self, token: str, topic: str, new: NewMessages, name: str, sequence: int | None) -> Published:
+    async def _send(self, token: str, topic: str, new: NewMessages, name: str, sequence: int | None) -> list[str]:
         async with self.pool.use((token, topic, name), lambda: self._open(token, topic, name)) as (producer, lock):
             if not name:
                 return await _stored(producer, new, None)
@@ -139,14 +132,14 @@ def _is_broken(error: Exception) -> bool:
     return not isinstance(error, InvalidArgument | MessageTooLarge | PartlyStored)
 
 
-async def _stored(producer: Producer, new: NewMessages, sequence: int | None) -> Published:
+async def _stored(producer: Producer, new: NewMessages, sequence: int | None) -> list[str]:
     if new.idempotency_keys or new.deliver_after_s is not None:
         return await _stored_singly(producer, new, sequence)
     ids = await send_columns(producer, new.payloads, new.keys, new.properties, new.event_times, sequence)
-    return Published(ids.texts())
+    return ids.texts()
 
 
-async def _stored_singly(producer: Producer, new: NewMessages, sequence: int | None) -> Published:
+async def _stored_singly(producer: Producer, new: NewMessages, sequence: int | None) -> list[str]:
     """Validates all messages, and then sends each with options that `send_many` does not have."""
     due_us = None if new.deliver_after_s is None else due_time_us(None, new.deliver_after_s)
     due = None if due_us is None else from_microseconds(max(0, due_us))
@@ -171,7 +164,7 @@ async def _stored_singly(producer: Producer, new: NewMessages, sequence: int | N
             first.ids, first.errors = ids, errors
             raise first
         raise failure_among(first, ids, errors, is_numbered=sequence is not None)
-    return Published(list(map(str, ids)), [index for index, id in enumerate(ids) if id and id.payload_differs])
+    return list(map(str, ids))
 
 
 async def _outcome(send: Awaitable[MessageId]) -> MessageId | BaseException:

@@ -91,8 +91,8 @@ class _Service:
                 delay_s = request.deliver_after_seconds if request.HasField("deliver_after_seconds") else None
                 new = new_messages(request.messages, delay_s).traced(metadata)
                 sequence = request.sequence if request.HasField("sequence") else None
-                stored = await self._gateway.publish(token, full_topic(request.topic), new, request.producer, sequence)
-        return pb.PublishResponse(ids=stored.ids, payload_differs=stored.payload_differs).SerializeToString()
+                ids = await self._gateway.publish(token, full_topic(request.topic), new, request.producer, sequence)
+        return pb.PublishResponse(ids=ids).SerializeToString()
 
     async def _check_size(self, token: str, data: bytes) -> None:
         """Raises RequestTooLarge unless the topic allows the size. The request's messages are not parsed."""

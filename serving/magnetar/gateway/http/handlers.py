@@ -38,8 +38,8 @@ async def publish(exchange: Exchange, values: Values) -> None:
     if not name:  # Some HTTP libraries add the header to every request, and a sequence already prevents duplicates.
         new = with_idempotency_header(new, exchange.headers.getlist("idempotency-key"))
     new = replace(new, deliver_after_s=values["deliver_after"])
-    ids, differing = await exchange.gateway.publish(exchange.token, _topic(values), new, name, values["sequence"])
-    await exchange.respond_json({"ids": ids, "payload_differs": differing} if differing else {"ids": ids})
+    ids = await exchange.gateway.publish(exchange.token, _topic(values), new, name, values["sequence"])
+    await exchange.respond_json({"ids": ids})
 
 
 async def read(exchange: Exchange, values: Values) -> None:

@@ -78,13 +78,7 @@ SCHEMAS = {
         receipt=_RECEIPT,
         failed_attempts={"type": "integer", "description": "In a pull: how many deliveries have failed, if any have."},
     ),
-    "Published": _object(
-        "ids",
-        ids=_array(_text("A message id. A duplicate may have `-` as its offset.")),
-        payload_differs=_array(
-            {"type": "integer", "description": "The index of a message whose idempotency key had another payload."}
-        ),
-    ),
+    "Published": _object("ids", ids=_array(_text("A message id. A duplicate may have `-` as its offset."))),
     "Pulled": _object(
         "messages",
         messages=_array(_ref("Message")),

@@ -36,7 +36,6 @@ CHOICES = {
     "erase_deleted": ["on", "off"],
     "max_message_bytes": [0, "16MiB"],
     "idempotency_window": ["30s", "1d"],
-    "strict_idempotency": ["on", "off"],
     "pulsar_deduplication": ["on", "off"],
     "pulsar_schemas": ["full", "backward-transitive"],
     "geo": ["on", "off"],
