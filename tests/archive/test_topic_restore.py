@@ -65,7 +65,7 @@ async def test_partitions_are_kept_and_no_retention_deletes_old_messages(
     before = await cluster.admin.topics.policy("orders", idempotency_window="1d")
     await cluster.publish(3)
     await cluster.evict()
-    await empty.admin.namespaces.policy("public/default", ttl=1, retention=1, retention_bytes=1)
+    await empty.admin.namespaces.policy("public/default", ttl=1, retention=1, retention_bytes=1, allow_drop=True)
     await empty.admin.tier.restore(cluster.tier, "orders")
     assert await partitions(empty) == await partitions(cluster)
     policy = await empty.admin.topics.policy("orders")

@@ -30,7 +30,7 @@ DROP_OLDEST = {"quota_bytes": 500_000, "quota_action": "drop-oldest"}
 
 async def replicate(regions: Regions, mode: GeoMode = GeoMode.ONE_WAY, **policy: object) -> None:
     await link_topic(regions, mode)
-    await (await regions.east.client()).admin.topics.policy(TOPIC, **policy)
+    await (await regions.east.client()).admin.topics.policy(TOPIC, **policy, allow_drop=True)
     await topic_when(regions.west, lambda one: one.policy.keeping.ttl_us or one.policy.keeping.quota_bytes)
     if mode is GeoMode.ONE_WAY:
         await subscribe(regions.east, type="queue")

@@ -39,7 +39,7 @@ async def create_at_both(regions: Regions, **policy: object) -> None:
     for site in (regions.east, regions.west):
         topics = (await site.client()).admin.topics
         await topics.create(TOPIC)
-        await topics.policy(TOPIC, **policy)
+        await topics.policy(TOPIC, **policy, allow_drop=True)
 
 
 async def end_segment(site: Site) -> ServedShard:

@@ -155,7 +155,7 @@ async def test_a_new_ttl_wakes_a_shard_which_stays_awake_until_its_backlog_has_e
     await world.publish()
     await world.settle()
     name = TOPIC if scope == "topics" else "public/default"
-    await getattr(world.client.admin, scope).policy(name, ttl=timedelta(minutes=1))
+    await getattr(world.client.admin, scope).policy(name, ttl=timedelta(minutes=1), allow_drop=True)
     await eventually(lambda: world.broker.topics.known_retention(TOPIC).ttl_us > 0)
     world.broker.served.of_topic(TOPIC)[0].expect_consumers({})
     for _ in range(ROUNDS_MAX):

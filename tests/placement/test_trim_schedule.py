@@ -106,7 +106,7 @@ async def test_no_shard_is_skipped_while_a_bookie_is_leaving(world: World) -> No
 
 @pytest.mark.parametrize(("policy", "rounds"), [("retention", 1), ("ttl", ROUNDS_APART_MAX)])
 async def test_retention_may_wait_but_a_ttl_is_checked_in_every_round(world: World, policy: str, rounds: int) -> None:
-    await world.client.admin.topics.policy(TOPIC, **{policy: timedelta(days=1)})  # type: ignore[arg-type]
+    await world.client.admin.topics.policy(TOPIC, **{policy: timedelta(days=1)}, allow_drop=True)  # type: ignore[arg-type]
     await eventually(lambda: world.broker.topics.known_retention(TOPIC) != world.shard.log.keeping)
     await world.settle()
     assert len(await world.examined(ROUNDS_APART_MAX)) == rounds

@@ -69,7 +69,7 @@ class Expiring:
         """Only these values apply afterwards; without any, those of the seed."""
         values = values or self._policy
         others = sorted({name for policy in POLICIES for name in policy} - values.keys())
-        await client.admin.topics.policy(TOPIC, unset=others, **values)
+        await client.admin.topics.policy(TOPIC, unset=others, **values, allow_drop=True)
 
     def _observe(self) -> None:
         pass_below = Expiry.pass_below

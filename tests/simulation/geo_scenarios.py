@@ -321,13 +321,15 @@ async def outlast(drill: Drill) -> None:
             await sites.long_outage()
             # An open shard ignores jumps of the clock, so the primary has not noted this use. The standby keeps the
             # policy until the link works again.
-            await client.admin.topics.policy(TOPIC, unset=["expire_subscriptions"])
+            await client.admin.topics.policy(TOPIC, unset=["expire_subscriptions"], allow_drop=True)
 
     async def subscriptions(client: Client) -> list[str]:
         return [one.subscription for one in await client.admin.subscriptions.list(TOPIC)]
 
     await drill.create()
-    await sites.at(sites.primary, lambda client: client.admin.topics.policy(TOPIC, expire_subscriptions=7 * DAY_S))
+    await sites.at(
+        sites.primary, lambda client: client.admin.topics.policy(TOPIC, expire_subscriptions=7 * DAY_S, allow_drop=True)
+    )
     await drill.publish(2)
     done = await drill.consume(1)
     await drill.copied()

@@ -101,7 +101,7 @@ class Tiered(Cluster):
         return (await self.broker.shard(TOPIC, (await self.broker.topics.get(TOPIC)).shards[0].shard_id)).log
 
     async def policy(self, **values: Any) -> None:
-        await self.client.admin.topics.policy(TOPIC, **values)
+        await self.client.admin.topics.policy(TOPIC, **values, allow_drop=True)
 
     async def publish(self, segments: int = 1, messages: int = 2, size_bytes: int = 100) -> None:
         """Fills and closes segments, with one message in each entry."""

@@ -53,7 +53,7 @@ class Visitors:
 
         await client.admin.topics.create(TOPIC, partitions=1)
         await client.admin.topics.policy(
-            TOPIC, retention=DAY_S, expire_subscriptions=2 * DAY_S, pulsar_deduplication="on"
+            TOPIC, retention=DAY_S, expire_subscriptions=2 * DAY_S, pulsar_deduplication="on", allow_drop=True
         )
         callers.client_for = lambda _settings, _token: world.client(self.gateway_process)
         self.gateway = await world.spawn(self.gateway_process, start_gateway(), "start")

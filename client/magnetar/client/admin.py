@@ -8,6 +8,7 @@ import math
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime
+from functools import partial
 from typing import Unpack
 
 from magnetar.client._admin.access import AccessControl
@@ -15,6 +16,7 @@ from magnetar.client._admin.causes import Cause, causes
 from magnetar.client._admin.compaction import CompactionCalls
 from magnetar.client._admin.controls import ControlCalls, controls_of
 from magnetar.client._admin.definitions.api import Definitions
+from magnetar.client._admin.definitions.policy_changes import refuse_drop
 from magnetar.client._admin.geo import Geo
 from magnetar.client._admin.group_offsets import GroupOffsetCalls
 from magnetar.client._admin.incidents import DownServer, down_server, health_incident
@@ -106,7 +108,21 @@ MARK_BYTES = 16
 """Length of the random request id that lets brokers recognise a retried request."""
 
 
-class Topics(PolicyCalls, CompactionCalls, UndoCalls):
+class _PolicyScope(PolicyCalls):
+    _admin: Admin
+
+    async def _policy(
+        self, scope: str, name: str, values: PolicyValues, unset: Iterable[str], dry_run: bool, allow_drop: bool
+    ) -> PolicyDescription:
+        names = [unset] if isinstance(unset, str) else [*unset]
+        topic, namespace = (name, "") if scope == "topic" else ("", name)
+        configure = partial(self._configure, topic=topic, namespace=namespace)
+        if not (dry_run or allow_drop):
+            await refuse_drop(self._admin, scope, name, configure, values, names)
+        return await configure(values, names, dry_run)
+
+
+class Topics(_PolicyScope, CompactionCalls, UndoCalls):
     """Manages topics. A topic is identified by its short name or as `tenant/namespace/topic`."""
 
     def __init__(self, brokers: Callable[[], Brokers], lifetime: Lifetime, client: RedriveClient) -> None:
@@ -327,6 +343,7 @@ class Topics(PolicyCalls, CompactionCalls, UndoCalls):
         *,
         unset: Iterable[str] = (),
         dry_run: bool = False,
+        allow_drop: bool = False,
         **values: Unpack[PolicyValues],
     ) -> PolicyDescription:
         """Reads or changes the topic's policy, which controls automatic splits and merges, and retention.
@@ -335,12 +352,16 @@ class Topics(PolicyCalls, CompactionCalls, UndoCalls):
             topic: The topic name.
             unset: The names of settings to remove.
             dry_run: If true, nothing is changed.
+            allow_drop: Confirms a TTL, a quota or an expiry of subscriptions that drops unacknowledged messages.
             **values: The settings to change. `PolicyDescription` explains each setting.
 
         Returns:
             The policy that applies to the topic after the changes.
+
+        Raises:
+            OperationRefused: `allow_drop` is missing. Nothing was changed.
         """
-        return await self._configure(values, unset, dry_run, topic=full_topic(topic))
+        return await self._policy("topic", full_topic(topic), values, unset, dry_run, allow_drop)
 
     async def redrive(
         self,
@@ -444,7 +465,7 @@ def _checked_number(name: str, number: int) -> int:
     return number
 
 
-class Namespaces(PolicyCalls):
+class Namespaces(_PolicyScope):
     """Manages the settings shared by the topics of a namespace. A namespace is named `tenant/namespace`."""
 
     async def policy(
@@ -453,13 +474,14 @@ class Namespaces(PolicyCalls):
         *,
         unset: Iterable[str] = (),
         dry_run: bool = False,
+        allow_drop: bool = False,
         **values: Unpack[PolicyValues],
     ) -> PolicyDescription:
         """Reads or changes the namespace's policy, in the same way as `topics.policy`.
 
         A setting applies to every topic in the namespace that does not override it.
         """
-        return await self._configure(values, unset, dry_run, namespace=checked_namespace(namespace))
+        return await self._policy("namespace", checked_namespace(namespace), values, unset, dry_run, allow_drop)
 
 
 class Subscriptions(GroupOffsetCalls, ControlCalls):
@@ -1041,7 +1063,7 @@ class BookieServers(AdminCalls):
         return (await self._call("ForgetDisk", request, repair_pb2.ForgetDiskResponse)).last_copies
 
 
-class Cluster(PolicyCalls):
+class Cluster(_PolicyScope):
     """Inspects and configures the cluster as a whole."""
 
     async def health(self, *, fresh: bool = False) -> ClusterHealth:
@@ -1187,13 +1209,14 @@ class Cluster(PolicyCalls):
         *,
         unset: Iterable[str] = (),
         dry_run: bool = False,
+        allow_drop: bool = False,
         **values: Unpack[PolicyValues],
     ) -> PolicyDescription:
         """Reads or changes the cluster's policy, in the same way as `topics.policy`.
 
         A setting applies to every topic unless the topic or its namespace overrides it.
         """
-        return await self._configure(values, unset, dry_run)
+        return await self._policy("cluster", "", values, unset, dry_run, allow_drop)
 
 
 def _level(response: admin_pb2.ClusterLevelResponse) -> ClusterLevel:
@@ -1223,5 +1246,6 @@ class Admin:
         self.brokers = BrokerServers(brokers, lifetime)
         self.bookies = BookieServers(brokers, lifetime)
         self.cluster = Cluster(brokers, lifetime)
+        self.topics._admin = self.namespaces._admin = self.cluster._admin = self
         self.rebalance = Rebalance(brokers, lifetime)
         self.definitions = Definitions(brokers, lifetime, self)

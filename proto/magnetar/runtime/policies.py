@@ -9,7 +9,7 @@ Pure: this module does no I/O.
 """
 
 import math
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from datetime import timedelta
 from enum import Enum, auto
@@ -254,8 +254,3 @@ def option_name(name: str) -> str:
 def drops_backlog(values: Values) -> bool:
     """Returns whether a change makes quotas drop messages. The command line then always needs `--yes`."""
     return values.get("quota_action") == "drop-oldest"
-
-
-def changes_cleanup(values: Values, unset: Collection[str]) -> bool:
-    """Returns whether a change sets or unsets `cleanup`. The command line then needs `--yes` if there are messages."""
-    return values.get("cleanup") is not None or "cleanup" in unset

@@ -140,7 +140,7 @@ async def test_a_pause_warns_if_the_oldest_message_reaches_the_ttl_before_its_en
 
 @pytest.mark.parametrize(("action", "effect"), [("wait", "producers are blocked"), ("drop-oldest", "are dropped")])
 async def test_a_pause_warns_of_a_quota(client, action, effect):
-    await client.admin.topics.policy(TOPIC, quota_bytes=10_000_000, quota_action=action)
+    await client.admin.topics.policy(TOPIC, quota_bytes=10_000_000, quota_action=action, allow_drop=True)
     [warning] = (await client.admin.subscriptions.pause(TOPIC, "mail", duration=5)).notices
     assert "quota of 10,000,000 bytes" in warning
     assert effect in warning

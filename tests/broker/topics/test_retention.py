@@ -184,7 +184,7 @@ async def test_messages_beyond_the_ttl_are_dropped_but_for_those_that_a_consumer
             first = await consumer.receive()
             shard = await followed(broker, "short")
             await eventually(lambda: shard.subscriptions["s"].facts().unacked_messages == 2)  # One is buffered.
-            await client.admin.topics.policy("short", ttl=1e-6)
+            await client.admin.topics.policy("short", ttl=1e-6, allow_drop=True)
             await followed(broker, "short")
             shard.grace_ends_at = 0.0
             await shard.expire()
@@ -209,7 +209,7 @@ async def test_a_policy_that_is_taken_back_while_messages_are_looked_for_takes_n
         await client.admin.topics.create("saved")
         await client.admin.subscriptions.create("saved", "s", type="queue", start=EARLIEST)
         await publish(client, "saved")
-        await client.admin.topics.policy("saved", **strict)
+        await client.admin.topics.policy("saved", **strict, allow_drop=True)
         shard = await followed(broker, "saved")
         shard.grace_ends_at = 0.0
         look = getattr(shard.log, slow)
@@ -230,7 +230,7 @@ async def test_a_new_owner_lets_consumers_come_back_before_the_ttl_takes_what_th
 ) -> None:
     async with connect(broker.address, timeout=PATIENCE_S) as client:
         await client.admin.topics.create("short")
-        await client.admin.topics.policy("short", ttl=1e-6)
+        await client.admin.topics.policy("short", ttl=1e-6, allow_drop=True)
         await client.admin.subscriptions.create("short", "s", type="queue", start=EARLIEST)
         await publish(client, "short")
     [former] = broker.served.of_topic("public/default/short")
@@ -253,7 +253,7 @@ async def test_no_message_beyond_the_ttl_is_delivered_first_after_a_takeover(
 ) -> None:
     async with connect(broker.address, timeout=PATIENCE_S) as client:
         await client.admin.topics.create("short")
-        await client.admin.topics.policy("short", ttl=1e-6)
+        await client.admin.topics.policy("short", ttl=1e-6, allow_drop=True)
         await client.admin.subscriptions.create("short", "s", type=kind, start=EARLIEST)
         await publish(client, "short")
     [former] = broker.served.of_topic("public/default/short")
@@ -280,7 +280,7 @@ async def test_the_ttl_and_retention_empty_shards_that_were_split(broker: Broker
         await publish(client, "cut")
         parent = await followed(broker, "cut")
         await client.admin.topics.split("cut")
-        await client.admin.topics.policy("cut", ttl=1e-6, retention=timedelta(days=1))
+        await client.admin.topics.policy("cut", ttl=1e-6, retention=timedelta(days=1), allow_drop=True)
         parent.grace_ends_at = 0.0
         await followed(broker, "cut", parent)
         await broker.served.trim()
@@ -304,7 +304,7 @@ async def test_no_message_beyond_the_ttl_is_delivered_first_after_a_pause(broker
         await eventually(lambda: not shard.in_use)
         await broker.idle_shards.close_unused(-1.0, lambda _: False)
         assert broker.served.idle == [shard.shard_id]
-        await client.admin.topics.policy("short", ttl=1e-6)
+        await client.admin.topics.policy("short", ttl=1e-6, allow_drop=True)
         await eventually(lambda: list(broker.served.due(0)) == [shard.shard_id])
         async with client.queue_consumer("short", subscription="s") as consumer:
             await client.admin.topics.policy("short", ttl=0)
@@ -351,7 +351,7 @@ async def test_subscriptions_lose_their_oldest_messages_at_the_quota_if_the_poli
         await client.admin.subscriptions.create("lossy", "s", type="queue", start=EARLIEST)
         for number in range(10):
             await publish(client, "lossy", [b"%d" % number * 1000])
-        await client.admin.topics.policy("lossy", quota_bytes=3500, quota_action="drop-oldest")
+        await client.admin.topics.policy("lossy", quota_bytes=3500, quota_action="drop-oldest", allow_drop=True)
         shard = await followed(broker, "lossy")
         await shard.expire()
         left = shard.log.end_offset - shard.log.cursors["s"].floor
@@ -374,7 +374,7 @@ async def test_subscriptions_that_no_consumer_uses_are_deleted_after_the_time_of
         await publish(client, "x")
         with pytest.raises(InvalidArgument, match="at least a day"):
             await client.admin.topics.policy("x", expire_subscriptions=60)
-        await client.admin.topics.policy("x", expire_subscriptions=timedelta(days=2))
+        await client.admin.topics.policy("x", expire_subscriptions=timedelta(days=2), allow_drop=True)
         shard = await followed(broker, "x")
         shard.grace_ends_at = 0.0
 
@@ -407,7 +407,7 @@ async def test_no_subscription_is_deleted_that_is_used_or_kept_again_while_the_r
         for name in ("s", "unused"):
             await client.admin.subscriptions.create("x", name, type="queue", start=EARLIEST)
         await publish(client, "x")
-        await client.admin.topics.policy("x", expire_subscriptions=timedelta(days=2))
+        await client.admin.topics.policy("x", expire_subscriptions=timedelta(days=2), allow_drop=True)
         shard = await followed(broker, "x")
         unused, records, now_us = shard._unused, broker.topics.subscriptions, shard.log.age_time_us()
         await unused.check((), 2 * DAY_US, now_us)
@@ -430,7 +430,7 @@ async def test_no_subscription_is_deleted_that_is_used_or_kept_again_while_the_r
             await followed(broker, "x")
 
         assert await look(take_back) == ["s", "unused"]
-        await client.admin.topics.policy("x", expire_subscriptions=timedelta(days=2))
+        await client.admin.topics.policy("x", expire_subscriptions=timedelta(days=2), allow_drop=True)
         await followed(broker, "x")
         assert await look(lambda: consume(client, "x")) == ["s"]
 
@@ -441,7 +441,7 @@ async def test_a_new_owner_lets_consumers_come_back_before_subscriptions_count_a
     async with connect(broker.address, timeout=PATIENCE_S) as client:
         await client.admin.topics.create("x")
         await client.admin.subscriptions.create("x", "s", start=EARLIEST)
-        await client.admin.topics.policy("x", expire_subscriptions=timedelta(days=2))
+        await client.admin.topics.policy("x", expire_subscriptions=timedelta(days=2), allow_drop=True)
         former = await followed(broker, "x")
         former.grace_ends_at = 0.0
         await former.apply_policy()

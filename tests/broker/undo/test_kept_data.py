@@ -21,7 +21,7 @@ async def deleted_topic(cluster, topic="t", **policy):
     """Returns its ledgers, one of which is open."""
     before = await cluster.stored()
     await cluster.admin.topics.create(topic)
-    await cluster.admin.topics.policy(topic, **policy)
+    await cluster.admin.topics.policy(topic, **policy, allow_drop=True)
     await cluster.send(topic, range(3))
     await cluster.roll(topic)
     await cluster.send(topic, range(3))

@@ -84,7 +84,7 @@ MISTAKES = {
     "unsubscribe": lambda t, s: [s.delete("t", "s")],
     "seek": lambda t, s: [s.seek("t", "s", LATEST)],
     "skip": lambda t, s: [s.skip("t", "s", count=100)],
-    "ttl": lambda t, s: [t.policy("t", ttl=1)],
+    "ttl": lambda t, s: [t.policy("t", ttl=1, allow_drop=True)],
 }
 
 

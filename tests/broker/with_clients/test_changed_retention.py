@@ -41,7 +41,7 @@ async def test_a_consumer_that_attaches_just_after_a_limit_was_lifted_loses_noth
         for number in range(3):
             await producer.send(random.Random(number).randbytes(600_000))
         [shard] = broker.served
-        await client.admin.topics.policy(TOPIC, **limits)
+        await client.admin.topics.policy(TOPIC, **limits, allow_drop=True)
         await eventually(lambda: getattr(broker.topics.known_retention(TOPIC), "ttl_us", 0))
         await shard.follow_policy()
         if is_lifted:

@@ -1,17 +1,19 @@
-"""Commands and the console say when they let a topic delete its stored messages."""
+"""Commands and the console ask before they let a topic delete its stored messages."""
 
 import asyncio
 import json
+import random
 import re
 import shlex
 from collections.abc import Iterator
+from functools import partial
 from html import unescape
 from typing import Any
 
 import httpx
 import pytest
 
-from magnetar.client import InvalidArgument, connect, sync
+from magnetar.client import InvalidArgument, OperationRefused, connect, sync
 from magnetar.console.app import create_app
 from magnetar.console.data.query_cache import QueryCache
 from magnetar.pipelines._model.durations import microseconds
@@ -60,22 +62,63 @@ def test_a_first_subscription_that_skips_messages(cli: Any) -> None:
     assert warns(cli, f"{create} --from earliest --where a=b")
     assert not warns(cli, "topics policy first --retention 7d")
     assert not warns(cli, create)
-    assert warns(cli, "topics policy first --unset retention")
+    cli.call("topics", "policy", "first", "--unset", "retention", "--yes")
     assert warns(cli, "consume first --subscription other --no-wait")
     assert not warns(cli, create)
 
 
-def test_a_policy_that_keeps_less(cli: Any) -> None:
-    assert not warns(cli, "namespaces policy a/b --ttl 30d")
+def asks(cli: Any, command: str) -> bool:
+    ran = cli.call(*command.split())
+    assert (ran.code != 0) == ("so nothing was changed: confirm it with --yes" in ran.err), ran.err
+    return ran.code != 0
+
+
+def test_a_policy_that_keeps_less_needs_a_confirmation(cli: Any) -> None:
+    assert not asks(cli, "namespaces policy a/b --ttl 30d")
     cli.call("topics", "create", "a/b/c", "--partitions", 1)
-    assert not warns(cli, "topics policy a/b/c --ttl 60d --retention-bytes 1GB --quota-action drop-oldest --yes")
+    assert not asks(cli, "topics policy a/b/c --ttl 60d --retention-bytes 1GB --quota-action drop-oldest --yes")
     cli.call("produce", "a/b/c", "--message", "x")
-    assert warns(cli, "topics policy a/b/c --unset ttl --dry-run")
-    assert warns(cli, "topics policy a/b/c --quota-bytes 1GB")
-    assert not warns(cli, "topics policy a/b/c --quota-bytes 2GB")
-    assert warns(cli, "namespaces policy a/b --retention 1d --dry-run")
-    assert not warns(cli, "namespaces policy a/b --retention 8d")
-    assert warns(cli, "cluster policy --ttl 1d --dry-run")
+    assert "needs --yes" in cli.call("topics", "policy", "a/b/c", "--unset", "ttl", "--dry-run").err
+    assert asks(cli, "namespaces policy a/b --quota-bytes 1GB")
+    assert asks(cli, "topics policy a/b/c --quota-bytes 1GB")
+    assert not asks(cli, "topics policy a/b/c --quota-bytes 1GB --yes")
+    assert not asks(cli, "topics policy a/b/c --quota-bytes 2GB")
+    assert asks(cli, "namespaces policy a/b --retention 1d")
+    assert not asks(cli, "namespaces policy a/b --retention 8d")
+    assert not asks(cli, "namespaces policy a/b --ttl 1d")  # The topic has its own.
+    cli.call("produce", "a/other/c", "--message", "x")
+    assert asks(cli, "cluster policy --ttl 1d")
+    assert re.search(r"^ttl +never", cli.call("cluster", "policy").out, re.MULTILINE)
+
+
+@pytest.mark.parametrize(
+    ("values", "harmless"),
+    [
+        ({"ttl": 0.001}, {"ttl": "1h"}),
+        ({"quota_bytes": 1000, "quota_action": "drop-oldest"}, {"quota_bytes": "1GB", "quota_action": "drop-oldest"}),
+        ({"expire_subscriptions": "2d"}, {"quota_bytes": 1000}),
+    ],
+)
+def test_a_program_drops_a_backlog_only_with_allow_drop(cli: Any, values: Any, harmless: Any) -> None:
+    namespace = f"program/{next(iter(values))}"
+    topic = f"{namespace}/jobs"
+    with sync.connect(cli.environment["MAGNETAR_SERVER"]) as client:
+        admin = client.admin
+        admin.topics.create(topic)
+        admin.subscriptions.create(topic, "s")
+        with client.producer(topic) as producer:
+            producer.send(random.Random(1).randbytes(5000))
+        before = admin.topics.policy(topic)
+        for policy in (
+            partial(admin.topics.policy, topic),
+            partial(admin.namespaces.policy, namespace),
+            admin.cluster.policy,
+        ):
+            with pytest.raises(OperationRefused, match="nothing was changed: confirm it with allow_drop=True"):
+                policy(**values)
+        assert admin.topics.policy(topic) == before
+        assert before != (before := admin.topics.policy(topic, **harmless))
+        assert admin.topics.policy(topic, **values, allow_drop=True) != before
 
 
 def submitted(cli: Any, topic: str, **values: str) -> httpx.Response:
@@ -109,7 +152,9 @@ def test_every_setting_that_can_drop_messages_has_a_case() -> None:
 
 
 @pytest.mark.parametrize(("name", "before", "value"), DROPPING_CHANGES)
-def test_all_interfaces_warn_of_a_dropping_change(cli: Any, tmp_path: Any, name: str, before: Any, value: Any) -> None:
+def test_all_interfaces_ask_before_a_dropping_change(
+    cli: Any, tmp_path: Any, name: str, before: Any, value: Any
+) -> None:
     topic, file, label = f"{name}-{value}", tmp_path / "topics.json", POLICIES[name].label
     after = {key: one for key, one in (before | {name: value}).items() if one is not None}
     assert apply(cli, file, topic, before).code == 0
@@ -122,9 +167,12 @@ def test_all_interfaces_warn_of_a_dropping_change(cli: Any, tmp_path: Any, name:
     assert text.startswith(f" Notice The change of {label} can drop messages of {topic}.")
     assert f"Changed settings setting value source former value {label} {value or ''}" in text
 
+    assert printed[-1] == "--yes"
+    assert cli.call(*printed[:-1]).code != 0
+    assert f"the change of {option_name(name)} can drop messages of {topic}" in cli.call(*printed, "--dry-run").err
     ran = cli.call(*printed)
-    warning, *undo = ran.err.splitlines()
-    assert (ran.code, warning) == (0, f"warning: the change of {option_name(name)} can drop messages of {topic}")
+    undo = ran.err.splitlines()
+    assert ran.code == 0
     assert all(line.startswith(f"to undo this, run: magnetar topics restore {topic} --at ") for line in undo)
     assert json.loads(apply(cli, file, topic, after, "--dry-run").out)["changes"] == []
 

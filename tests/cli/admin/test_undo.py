@@ -38,7 +38,7 @@ def cluster(magnetar, folder):
         "topics delete {}",
         "subscriptions delete {} s",
         "subscriptions seek {} s --to latest",
-        "topics policy {} --ttl 1s",
+        "topics policy {} --ttl 1s --yes",
     ],
 )
 def test_the_printed_line_undoes_a_command(cluster, mistake):

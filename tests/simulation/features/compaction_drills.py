@@ -119,7 +119,7 @@ class CompactionDrills(Feature):
     async def prepare(self) -> None:
         async def create(client: Client) -> None:
             await client.admin.topics.create(KEPT, shards=self.rng.choice([1, 2]))
-            await client.admin.topics.policy(KEPT, **self.policy)
+            await client.admin.topics.policy(KEPT, **self.policy, allow_drop=True)
             await client.admin.subscriptions.create(KEPT, "all", type="queue", start=EARLIEST)
             await client.admin.subscriptions.create(KEPT, "seeks", type="stream", start=EARLIEST)
 

@@ -164,7 +164,7 @@ class Shared(TopicFeature):
 
     async def set_policy(self, client: Client) -> None:
         policy = {name: value for feature in self.features for name, value in feature.policy().items()}
-        await client.admin.topics.policy(TOPIC, **policy)
+        await client.admin.topics.policy(TOPIC, **policy, allow_drop=True)
 
     async def absence(self, client: Client) -> str:
         return "" if TOPIC in await client.admin.topics.list() else "a cluster lacks the topic"

@@ -104,9 +104,9 @@ async def expire_at_standby(race: Race, client: Client) -> None:
     drill = await _replicated_topic(race)
     async with client.queue_consumer(TOPIC, subscription=NAME, start=EARLIEST) as consumer:
         await consumer.receive()
-        await client.admin.topics.policy(TOPIC, ttl=REPORTED_S)
+        await client.admin.topics.policy(TOPIC, ttl=REPORTED_S, allow_drop=True)
         await asyncio.sleep(REPORTED_S + 2 * SHAPE.trim_interval_s)
-        await client.admin.topics.policy(TOPIC, unset=["ttl"])
+        await client.admin.topics.policy(TOPIC, unset=["ttl"], allow_drop=True)
         await asyncio.sleep(REPORTED_S + SHAPE.trim_interval_s)
         await drill.lose_primary()
     drill.expect("lost", await race.sites.at(race.sites.primary, receive), drill.published)

@@ -95,7 +95,7 @@ async def refuse(*_: Any) -> None:
 async def create(client: Client, shards: int = 1, **policy: Any) -> list[int]:
     """Creates TOPIC, which by default retains its messages, and returns its shards."""
     await client.admin.topics.create(TOPIC, shards=shards)
-    await client.admin.topics.policy(TOPIC, **{"retention": 86_400} | policy)
+    await client.admin.topics.policy(TOPIC, **{"retention": 86_400} | policy, allow_drop=True)
     return await open_shards(client)
 
 

@@ -25,7 +25,7 @@ from magnetar.cli.framework.command import (
     fail,
     run_with_client,
 )
-from magnetar.cli.framework.drop_warnings import warn_of_policy
+from magnetar.cli.framework.confirmation import confirm_drop
 from magnetar.cli.framework.output import emit_json, emit_table, note, plain
 from magnetar.cli.framework.quantities import policy_parser
 from magnetar.cli.framework.undo_hint import UndoHint
@@ -34,7 +34,6 @@ from magnetar.runtime.policies import (
     POLICIES,
     Kind,
     PolicySetting,
-    changes_cleanup,
     drops_backlog,
     option_name,
 )
@@ -65,10 +64,10 @@ def _with_values(command: Callable[..., None]) -> Callable[..., None]:
     def run(**arguments: Any) -> None:
         given = {name: arguments.pop(name) for name in POLICIES}
         values = {name: value.value if isinstance(value, Enum) else value for name, value in given.items()}
-        is_confirmed = arguments.pop("yes") or arguments["dry_run"]
-        if drops_backlog(values) and not is_confirmed:
+        values["allow_drop"] = arguments.pop("yes")
+        if drops_backlog(values) and not (values["allow_drop"] or arguments["dry_run"]):
             fail("drop-oldest deletes messages that no consumer has processed: confirm it with --yes", EXIT_USAGE)
-        command(**arguments, values=values | ({"is_confirmed": is_confirmed} if "topic" in arguments else {}))
+        command(**arguments, values=values)
 
     parameters = [parameter.replace(kind=inspect.Parameter.KEYWORD_ONLY) for parameter in own]
     run.__signature__ = inspect.Signature(  # type: ignore[attr-defined]
@@ -109,26 +108,7 @@ def of_topic(
 ) -> None:
     """Shows or changes a topic's policy for automatic splits and merges, retention and quotas."""
     changes = _changes(values, unset, dry_run)
-    is_confirmed = changes.pop("is_confirmed")
-
-    async def change(client: Client) -> PolicyDescription:
-        if not is_confirmed and changes_cleanup(values, changes["unset"]):
-            await _check_empty(client, topic, values["cleanup"] or "delete")
-        return await _change(client, "topic", topic, changes)
-
-    _run(change, dry_run, output, server, timeout)
-
-
-async def _check_empty(client: Client, topic: str, cleanup: str) -> None:
-    """Raises OperationRefused if the cleanup policy of a topic with messages would change."""
-    from magnetar.client import OperationRefused
-
-    if (await client.admin.topics.policy(topic)).cleanup != cleanup:
-        shards = (await client.admin.topics.describe(topic)).shards
-        if any(shard.end_offset > shard.start_offset for shard in shards):
-            raise OperationRefused(
-                "changing the cleanup policy can delete the topic's messages: confirm the change with --yes"
-            )
+    _run(lambda client: _change(client, "topic", topic, changes), dry_run, output, server, timeout)
 
 
 @_with_values
@@ -165,7 +145,9 @@ def _changes(values: dict[str, Any], unset: list[Any] | None, dry_run: bool) -> 
 
 
 async def _change(client: Client, scope: str, name: str, changes: dict[str, Any]) -> PolicyDescription:
-    """Makes the changes, if there are any, and warns if they can drop messages."""
+    """Makes the changes, if there are any. Raises CommandFailed if they can drop messages and are not confirmed."""
+    from magnetar.client._tooling.admin import PolicyChange
+
     calls: dict[str, Callable[..., Awaitable[PolicyDescription]]] = {
         "topic": partial(client.admin.topics.policy, name),
         "namespace": partial(client.admin.namespaces.policy, name),
@@ -173,11 +155,20 @@ async def _change(client: Client, scope: str, name: str, changes: dict[str, Any]
     }
     if not any(POLICIES[key].keeps for key in POLICIES if changes[key] is not None or key in changes["unset"]):
         return await calls[scope](**changes)
-    before = await calls[scope]()
-    undo = UndoHint(name if scope == "topic" else None, changes["dry_run"])
+    before, after = await calls[scope](), await calls[scope](**changes | {"dry_run": True})
+    if (drop := await PolicyChange(client.admin, scope, name, before, after).first_drop()) is not None:
+        topics = drop.topic if scope == "topic" else f"the topics that inherit it, such as {drop.topic}"
+        danger = f"the change of {' and '.join(map(option_name, drop.keys))} can drop messages of {topics}"
+        if changes["dry_run"]:
+            note(f"{danger}, so it needs --yes")
+        elif not changes["allow_drop"]:
+            confirm_drop(danger, can_ask=True)
+    if changes["dry_run"]:
+        return after
+    undo = UndoHint(name if scope == "topic" else None, drop is None)
     await undo.prepare(client)
-    after = await calls[scope](**changes)
-    if await warn_of_policy(client, scope, name, before, after) and after.erase_deleted == "off":
+    after = await calls[scope](**changes | {"allow_drop": True})
+    if after.erase_deleted == "off":
         undo.show()
     return after
 

@@ -4,10 +4,9 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from magnetar.cli.framework.output import note
-from magnetar.runtime.policies import option_name
 
 if TYPE_CHECKING:
-    from magnetar.client import Client, PolicyDescription, Position
+    from magnetar.client import Client, Position
     from magnetar.wire.filters import Filter
 
 
@@ -29,15 +28,3 @@ async def warn_of_first_subscription(client: Client, topic: str, start: Position
             )
             return True
     return False
-
-
-async def warn_of_policy(
-    client: Client, scope: str, name: str, before: PolicyDescription, after: PolicyDescription
-) -> bool:
-    """Warns, and returns true, if the policy of a "topic", a "namespace" or the "cluster" now keeps less."""
-    from magnetar.client._tooling.admin import keys_to_warn_of
-
-    if keys := await keys_to_warn_of(client.admin, scope, name, before, after):
-        topics = name if scope == "topic" else "the topics that inherit it"
-        note(f"warning: the change of {' and '.join(map(option_name, keys))} can drop messages of {topics}")
-    return bool(keys)

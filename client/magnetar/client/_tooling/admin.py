@@ -5,8 +5,9 @@ from datetime import datetime
 
 from magnetar.client._admin.access import AccessAction, collecting_warnings
 from magnetar.client._admin.archives import checked_number, location_of
-from magnetar.client._admin.definitions.drops import drops_once_subscribed, has_messages, keys_to_warn_of
+from magnetar.client._admin.definitions.drops import drops_once_subscribed, has_messages
 from magnetar.client._admin.definitions.keys import values_of as policy_values
+from magnetar.client._admin.definitions.policy_changes import PolicyChange
 from magnetar.client._admin.definitions.steps import cause_of_drop
 from magnetar.client._admin.definitions.syntax import FILE_BYTES_MAX
 from magnetar.client._admin.peek import MessageState, peeked_messages
@@ -40,6 +41,7 @@ __all__ = [
     "THROTTLE_DEFAULT",
     "AccessAction",
     "MessageState",
+    "PolicyChange",
     "PolicyValues",
     "UndoPoint",
     "aborted_ranges",
@@ -55,7 +57,6 @@ __all__ = [
     "first_unacknowledged",
     "has_messages",
     "is_compacted",
-    "keys_to_warn_of",
     "location_of",
     "policy_values",
     "report_open_server",

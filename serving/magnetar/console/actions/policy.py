@@ -4,11 +4,11 @@ from functools import partial
 from typing import Any
 
 from magnetar.client import Client, PolicyDescription
-from magnetar.client._tooling.admin import keys_to_warn_of
+from magnetar.client._tooling.admin import PolicyChange
 from magnetar.console.actions.action import Outcome, PageChange, notes
 from magnetar.console.widgets.form import FormField, Values
 from magnetar.console.widgets.page import Cell, Section, command, short
-from magnetar.runtime.policies import POLICIES, Kind, PolicySetting, changes_cleanup, drops_backlog, option_name
+from magnetar.runtime.policies import POLICIES, Kind, PolicySetting, drops_backlog, option_name
 from magnetar.text.policies import parse_value, shortfall_text, shown_value
 
 UNSET = "unset"
@@ -37,18 +37,18 @@ async def _run(client: Client, topic: str, values: Values, dry_run: bool) -> Out
     if not given and not unset:
         current = Section("", _COLUMNS, [_row(name, before) for name in POLICIES])
         return Outcome("This is the current policy", "", [current], command=command("topics", "policy", short(topic)))
-    after = await client.admin.topics.policy(topic, unset=unset, dry_run=dry_run, **given)
+    after = await client.admin.topics.policy(topic, unset=unset, dry_run=True, **given)
     warnings = []
-    if dropping := await keys_to_warn_of(client.admin, "topic", topic, before, after):
-        labels = " and ".join(POLICIES[name].label for name in dropping)
+    if drop := await PolicyChange(client.admin, "topic", topic, before, after).first_drop():
+        labels = " and ".join(POLICIES[name].label for name in drop.keys)
         warnings.append(f"The change of {labels} can drop messages of {short(topic)}")
     if drops_backlog(given):
         warnings.append("At the quota, drop-oldest deletes messages that no consumer has processed")
-    if changes_cleanup(given, unset) and before.cleanup != after.cleanup and "cleanup" not in dropping:
-        warnings.append("Another cleanup policy can delete the topic's messages")
+    if not dry_run:  # The user has confirmed a preview with the same warnings.
+        after = await client.admin.topics.policy(topic, unset=unset, allow_drop=True, **given)
     options = [word for name, text in typed.items() for word in (f"--{option_name(name)}", text)]
     options += [word for name in unset for word in ("--unset", option_name(name))]
-    options += ["--yes"] if drops_backlog(given) or changes_cleanup(given, unset) else []
+    options += ["--yes"] if warnings else []
     return Outcome(
         "This would be the new policy" if dry_run else "The policy was changed",
         "Save policy despite the warning" if warnings else "Save policy",

@@ -57,7 +57,9 @@ class Management:
                 retention=None if sources["retention"] == "topic" else retention_s,
             )
             if any(values.values()):
-                await client.admin.topics.policy(topic, **values)
+                # A topic without subscriptions is read by following it, as Celery's broadcasts are.
+                is_subscribed = bool((await client.admin.topics.describe(topic, open_only=True)).subscriptions)
+                await client.admin.topics.policy(topic, allow_drop=not is_subscribed, **values)
 
     async def create_subscription(self, subscription: Subscription, start: str) -> None:
         """Creates a queue and its topic unless they exist. If they do, any permission on the topic is enough."""

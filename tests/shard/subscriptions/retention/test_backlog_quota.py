@@ -24,7 +24,7 @@ async def test_acknowledged_messages_behind_an_old_one_do_not_count(broker, acti
         shard = await broker.shard("public/default/jobs", sent.shard)
         await shard.log.ack("retrying", ranges=[(1, 10)])
         await shard.log.ack("slow", ranges=[(1, 3), (9, 10)])
-        await client.admin.topics.policy("jobs", quota_bytes=3500, quota_action=action)
+        await client.admin.topics.policy("jobs", quota_bytes=3500, quota_action=action, allow_drop=True)
         await shard.follow_policy()
         await eventually(lambda: shard.log.keeping.quota_bytes)
         await shard.expire()
@@ -45,7 +45,7 @@ FRAMING_MAX = 150
 async def create(client, **policy) -> None:
     await client.admin.topics.create("jobs")
     await client.admin.subscriptions.create("jobs", "s", type="queue", start=EARLIEST)
-    await client.admin.topics.policy("jobs", **policy)
+    await client.admin.topics.policy("jobs", **policy, allow_drop=True)
 
 
 async def restart(cluster, broker):
@@ -101,7 +101,7 @@ async def test_a_large_acknowledged_message_does_not_count_against_small_ones_of
             await producer.send_many([*[b"small"] * 100, random.Random(0).randbytes(50_000)])
         [shard] = broker.served.of_topic(TOPIC)
         await shard.log.ack("s", ranges=[(100, 101)])
-        await client.admin.topics.policy("jobs", quota_bytes=2_000, quota_action="drop-oldest")
+        await client.admin.topics.policy("jobs", quota_bytes=2_000, quota_action="drop-oldest", allow_drop=True)
         await eventually(lambda: broker.topics.known_retention(TOPIC).quota_bytes)
         await shard.follow_policy()
         await shard.expire()

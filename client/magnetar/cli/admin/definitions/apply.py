@@ -14,7 +14,6 @@ from magnetar.cli.framework.command import (
     DEFAULT_SERVER,
     DEFAULT_TIMEOUT_S,
     EXIT_SOMETHING_TO_DO,
-    CommandFailed,
     Output,
     OutputOption,
     ServerOption,
@@ -23,6 +22,7 @@ from magnetar.cli.framework.command import (
     not_empty,
     run_with_client,
 )
+from magnetar.cli.framework.confirmation import confirm_drop
 from magnetar.cli.framework.output import emit_json, note, number_of, plain, printable
 from magnetar.cli.framework.undo_hint import UndoHint
 
@@ -136,8 +136,4 @@ def _confirm(plan: DefinitionPlan, *, can_ask: bool) -> None:
     first, *others = (change for change in plan.changes if change.drops_from)
     more = f", as can {number_of(len(others), 'other change')}" if others else ""
     danger = f"{cause_of_drop(first)} can drop messages of {_topics(first)}{more}"
-    if not (can_ask and sys.stdin.isatty() and sys.stderr.isatty()):
-        raise CommandFailed(f"{danger}, so nothing was changed: confirm it with --yes")
-    note(f"{danger}; type yes to continue:")
-    if sys.stdin.readline().strip().lower() != "yes":
-        raise CommandFailed("the answer was not yes, so nothing was changed")
+    confirm_drop(danger, can_ask=can_ask)

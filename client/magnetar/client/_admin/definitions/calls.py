@@ -63,6 +63,8 @@ def about(entry: str) -> Iterator[None]:
 
 
 async def call(admin: AdminApi, step: Step, **more: Any) -> Any:
+    if step.method.endswith(".policy"):
+        more["allow_drop"] = True  # The plan as a whole needs the confirmation.
     with about(step.entry):
         return await attrgetter(step.method)(admin)(*step.arguments, **step.keywords, **more)
 

@@ -1,14 +1,10 @@
 """Decides whether a change can drop messages. `magnetar apply`, the other commands and the console share the rules."""
 
 import math
-from contextlib import suppress
 from datetime import timedelta
 
-from magnetar.client._admin.definitions.calls import AdminApi
-from magnetar.client._admin.definitions.keys import POLICY_KEYS, values_of
-from magnetar.client._admin.policies import PolicyDescription
+from magnetar.client._admin.definitions.keys import POLICY_KEYS
 from magnetar.client._admin.results import TopicDescription
-from magnetar.client.errors import MagnetarError
 from magnetar.runtime.policies import Values, age_kept
 
 UNSUBSCRIBED_RETENTION = timedelta(days=7)
@@ -37,20 +33,3 @@ def has_messages(topic: TopicDescription) -> bool:
 def is_at_risk(topic: TopicDescription, key: str) -> bool:
     """Returns whether the topic has something that a stricter value of this key can delete."""
     return has_messages(topic) or (key == "expire_subscriptions" and bool(topic.subscriptions))
-
-
-async def keys_to_warn_of(
-    admin: AdminApi, scope: str, name: str, before: PolicyDescription, after: PolicyDescription
-) -> list[str]:
-    """Returns the keys by which the new policy of a "topic", a "namespace" or the "cluster" can drop messages."""
-    old = values_of(before)
-    if scope != "topic" and before.sources["retention"] == "default" != after.sources["retention"]:
-        old["retention"] = PARTITIONS_RETENTION  # The new value also replaces the default of topics with partitions.
-    keys = dropping_keys(old, values_of(after))
-    with suppress(MagnetarError):  # The change has succeeded. If its topics are unknown, they may have messages.
-        if keys and scope == "topic":
-            found = await admin.topics.describe(name, open_only=True)
-            return [key for key in keys if is_at_risk(found, key)]
-        if keys and scope == "namespace" and not await admin.topics.list(name):
-            return []
-    return keys
