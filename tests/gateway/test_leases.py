@@ -7,7 +7,7 @@ import pytest
 from gateway.test_grpc import Request, finish, received
 
 from magnetar.api.v1 import gateway_pb2 as pb
-from magnetar.client import EARLIEST, Backoff, ConsumerBusy, DeadLetter, MessageId
+from magnetar.client import EARLIEST, Backoff, ConsumerBusy, DeadLetter, InvalidArgument, MessageId
 from magnetar.client.consumer import core_of
 from magnetar.gateway.core import leased_queue
 from magnetar.gateway.core.receipts import Subscription, _with_checksum, parse_receipts
@@ -74,7 +74,7 @@ async def test_an_id_from_before_a_seek_does_not_acknowledge_the_replay(site, fo
         assert await site.backlog() == 0
 
 
-async def test_a_position_that_names_two_deliveries_is_acknowledged_with_one_warning(site, caplog):
+async def test_a_position_that_names_two_deliveries_is_refused(site):
     await site.publish(0, 1)
     async with site.client.stream_consumer(TOPIC, subscription=WORK, start=EARLIEST) as consumer:
         await consumer.receive()
@@ -82,13 +82,16 @@ async def test_a_position_that_names_two_deliveries_is_acknowledged_with_one_war
         await consumer.seek(EARLIEST)
         await site.publish(2)
         ids = [(await consumer.receive()).id for _ in range(3)]
-        for text, warnings in ((ids[0].receipt, 0), (str(ids[2]), 0), (str(ids[0]), 1), (str(ids[1]), 1)):
-            await consumer.ack(text)
-            assert caplog.text.count("message.id.receipt") == warnings
+        for id in ids[:2]:
+            with pytest.raises(InvalidArgument, match=r"message\.id\.receipt"):
+                consumer.ack(str(id))
+        assert await site.backlog() == 3
+        await consumer.ack(ids[0].receipt)
+        await consumer.ack(str(ids[2]))
     assert await site.backlog() == 0
 
 
-async def test_a_stream_reports_outdated_receipts_as_expired_and_continues(site, caplog):
+async def test_a_stream_reports_outdated_receipts_as_expired_and_continues(site):
     await site.publish(0, 1)
     call = await site.gateways[0].subscribe(type=pb.SUBSCRIPTION_TYPE_STREAM)
     _, old = await received(call, 2)
@@ -102,7 +105,6 @@ async def test_a_stream_reports_outdated_receipts_as_expired_and_continues(site,
     assert await site.backlog() == 2
     await call.write(Request(ack={"receipts": [new.receipt]}))
     assert await call.read() == pb.SubscribeResponse(acknowledged=[new.receipt])
-    assert "message.id.receipt" not in caplog.text
 
 
 async def test_a_receipt_neither_creates_its_subscription_again_nor_applies_to_a_new_one(site):

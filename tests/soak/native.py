@@ -14,6 +14,7 @@ from soak.trial import TICK_S, Trial, payload
 
 from magnetar.client import (
     EARLIEST,
+    Backoff,
     Client,
     DeadLetter,
     Message,
@@ -217,7 +218,12 @@ async def jobs(trial: Trial) -> None:
     """Scheduled messages, of which some are cancelled and some fail until they are dead letters."""
     account = trial.account("jobs", "workers", is_ordered=False)
     worker = partial(
-        Client.queue_consumer, topic="jobs", subscription="workers", start=EARLIEST, dead_letter=DeadLetter(after=3)
+        Client.queue_consumer,
+        topic="jobs",
+        subscription="workers",
+        start=EARLIEST,
+        dead_letter=DeadLetter(after=3),
+        redelivery=Backoff(0.1),
     )
 
     async def schedule() -> None:

@@ -10,6 +10,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
 from datetime import timedelta
 from functools import partial, wraps
+from inspect import markcoroutinefunction
 from threading import get_ident
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Generic, Self, cast
@@ -328,11 +329,14 @@ class Consumer(Receiver[ValueT_co]):
     def ack(self, messages: Message | MessageBatch | MessageId | str) -> Acknowledgement:
         """Acknowledges messages, so that they are not redelivered.
 
-        A stream consumer acknowledges the message and all earlier messages in its shard and in that shard's ancestors
-        (the shards that were split or merged into it). If you process several shards in parallel, finish the ancestors
-        first. A stream consumer also accepts a message id. If you acknowledge later, keep only the id, because a
-        message keeps its whole batch in memory. A `message.id` from before a seek has no effect, and neither has its
-        text `message.id.receipt`. `str(message.id)` names only a position, so it also applies after a seek.
+        In the task or thread that receives its messages, a stream consumer also acknowledges all earlier messages, as
+        `ack_up_to` does. Once several tasks or threads use the consumer, `ack` covers only the given messages, and
+        completes when all earlier ones are acknowledged too.
+
+        A stream consumer also accepts a message id. If you acknowledge later, keep only the id, because a message keeps
+        its whole batch in memory. A `message.id` from before a seek has no effect, and neither has its text
+        `message.id.receipt`. `str(message.id)` names only a position, and is refused if this consumer has received that
+        position both before and after a seek.
 
         A queue consumer acknowledges only the given message, or each message of the given batch.
 
@@ -356,17 +360,17 @@ class Consumer(Receiver[ValueT_co]):
         if isinstance(messages, MessageBatch):
             return Acknowledgement(self._source(messages).ack_batch(messages))
         if isinstance(messages, MessageId | str):
-            return Acknowledgement(self._ack_up_to(parsed_id(messages)))
+            return Acknowledgement(self._ack_position(parsed_id(messages), (), True))
         raise InvalidArgument(
             f"ack() takes a Message, a MessageBatch or a MessageId (type=`{type(messages).__name__}`)"
         )
 
-    def _ack_id(self, id: MessageId | str, unreceived: Sequence[Message]) -> Acknowledgement:
+    def _ack_id(self, id: MessageId | str, unreceived: Sequence[Message], is_cumulative: bool) -> Acknowledgement:
         """Like `ack`, for a call that another thread made before it had received the messages in `unreceived`."""
         self._core.check_usable(outages=False)
-        return Acknowledgement(self._ack_up_to(parsed_id(id), unreceived))
+        return Acknowledgement(self._ack_position(parsed_id(id), unreceived, is_cumulative))
 
-    def _ack_up_to(self, id: MessageId, unreceived: Sequence[Message] = ()) -> Completion:
+    def _ack_position(self, id: MessageId, unreceived: Sequence[Message], is_cumulative: bool) -> Completion:
         fetcher = self._core.fetcher_of(id.shard)
         if id.offset is None or (fetcher is None and not self._core.may_have_had(id.shard)):
             raise InvalidArgument(f"this is not the id of a message of this topic (topic=`{self.topic}` id=`{id}`)")
@@ -389,7 +393,9 @@ class Consumer(Receiver[ValueT_co]):
             if fetcher.precedes_restart(id):
                 return nothing_to_do()
             if not cursor_version_of(id):
-                fetcher.warn_if_ambiguous(id.offset)
+                fetcher.refuse_if_ambiguous(id.offset)
+            if not is_cumulative:
+                return fetcher.ack_only(id.offset, id.offset)
         return fetcher.ack_up_to(id.offset)
 
     async def pause_subscription(self, duration: Duration) -> None:
@@ -498,9 +504,63 @@ class StreamConsumer(Consumer[ValueT_co]):
     `Client.stream_consumer`, and use it with `async with`.
     """
 
+    def __init__(self, lifetime: Lifetime, core: ConsumerCore, timeout_s: float, start: Start) -> None:
+        super().__init__(lifetime, core, timeout_s, start)
+        self._receivers = core.receivers
+
+    # These are not coroutine functions, so that the caller of `create_task(consumer.receive())` is the receiver.
+
+    @markcoroutinefunction
+    def receive(self, timeout: float | None = None) -> Coroutine[Any, Any, Message[ValueT_co]]:
+        """Returns the next message. See `Receiver.receive`."""
+        self._receivers.note()
+        return super().receive(timeout)
+
+    @markcoroutinefunction
+    def receive_batch(
+        self, max_messages: int = 1000, timeout: float | None = None
+    ) -> Coroutine[Any, Any, list[Message[ValueT_co]]]:
+        """Returns the buffered messages, waiting until there is at least one. See `Receiver.receive_batch`."""
+        self._receivers.note()
+        return super().receive_batch(max_messages, timeout)
+
+    def __anext__(self) -> Coroutine[Any, Any, Message[ValueT_co]]:
+        if asyncio.current_task() is not self._receivers.latest:
+            self._receivers.note()
+        return super().__anext__()
+
+    async def _next_batch(self) -> MessageBatch | None:
+        self._receivers.note()
+        return await super()._next_batch()
+
+    def ack(self, messages: Message | MessageBatch | MessageId | str) -> Acknowledgement:
+        """Acknowledges messages, so that they are not redelivered. See `Consumer.ack`."""
+        assignment = self._core.assignment
+        if self._receivers.is_cumulative(assignment is not None and assignment.is_calling_this):
+            return super().ack(messages)
+        return self._ack_only(messages)
+
+    def _ack_only(self, messages: Message | MessageBatch | MessageId | str) -> Acknowledgement:
+        if isinstance(messages, MessageId | str):
+            return self._ack_id(messages, (), False)
+        if not isinstance(messages, Message | MessageBatch):
+            return super().ack(messages)  # It refuses the type.
+        self._core.check_usable(outages=False)
+        batch = messages.batch if isinstance(messages, Message) else messages
+        first, last = (messages.index, messages.index) if isinstance(messages, Message) else (0, -1)
+        source = self._source(batch)
+        assert isinstance(source, StreamFetcher)
+        if batch.generation != source.generation:
+            return Acknowledgement(nothing_to_do())
+        return Acknowledgement(source.ack_only(batch.offsets[first], batch.offsets[last]))
+
     def ack_up_to(self, message: Message | MessageBatch | MessageId | str) -> Acknowledgement:
-        """Acknowledges this message and all earlier messages in its shard. This is a more explicit name for `ack`."""
-        return self.ack(message)
+        """Acknowledges this message and all earlier messages, from any task. See `ack` for the argument and the result.
+
+        The earlier messages are those of its shard and of that shard's ancestors (the shards that were split or merged
+        into it). If you process several shards in parallel, finish the ancestors first.
+        """
+        return super().ack(message)
 
     async def close(self) -> None:
         """Calls `on_shards` to release all remaining shards, then closes like any other consumer."""

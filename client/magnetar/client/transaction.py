@@ -169,7 +169,8 @@ class Transaction(OnlyAsync):
 
         In a stream subscription, the transaction also acknowledges all earlier messages that the consumer has not
         acknowledged. Only one transaction at a time can therefore acknowledge messages of a shard. Later calls of
-        `consumer.ack` for the shard take effect after the commit.
+        `consumer.ack` for the shard take effect after the commit. If several threads or tasks use the consumer, the
+        commit fails with TransactionConflict unless the transaction names all those messages.
 
         Args:
             messages: A message or a batch that a consumer of this client has received.
@@ -177,14 +178,14 @@ class Transaction(OnlyAsync):
         Raises:
             InvalidArgument: The messages come from a reader or another client, or the call is outside the block.
         """
-        source, batch, indices = self._checked_ack(messages)
+        source, batch, indices, is_cumulative = self._checked_ack(messages)
         if batch.is_key_ordered:
             source.run_posted_calls()
-        self._acks.add(source, batch, indices)
+        self._acks.add(source, batch, indices, is_cumulative)
 
     def _checked_ack(
         self, messages: Message[Any] | MessageBatch[Any]
-    ) -> tuple[QueueFetcher | StreamFetcher, MessageBatch[Any], range]:
+    ) -> tuple[QueueFetcher | StreamFetcher, MessageBatch[Any], range, bool]:
         self._check_collecting()
         if isinstance(messages, Message):
             batch, indices = messages.batch, range(messages.index, messages.index + 1)
@@ -198,7 +199,7 @@ class Transaction(OnlyAsync):
                 "a transaction can acknowledge only messages that a consumer of its own client has received: a reader "
                 "has no subscription"
             )
-        return source, batch, indices
+        return source, batch, indices, isinstance(source, StreamFetcher) and source.is_ack_cumulative()
 
     def _sends_of(self, producer: Producer[Any], *, is_scheduled: bool) -> TransactionSends:
         self._check_collecting()

@@ -6,6 +6,7 @@ import pickle
 import threading
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, suppress
+from unittest.mock import patch
 
 import pytest
 
@@ -15,6 +16,7 @@ from magnetar.client import (
     Backoff,
     Client,
     DeadLetter,
+    InvalidArgument,
     Message,
     TransactionAborted,
     TransactionConflict,
@@ -69,7 +71,10 @@ async def acknowledge(client: Client, *messages) -> None:
 
 
 async def hold(client: Client, message) -> OpenTransaction:
-    return await OpenTransaction.begin(client, lambda tx: tx.ack(message))
+    """The transaction runs in another task, which stands for the one that has received the message."""
+    receivers = message.batch.source._core.receivers
+    with patch.object(receivers, "caller", lambda: receivers.latest):
+        return await OpenTransaction.begin(client, lambda tx: tx.ack(message))
 
 
 async def backlog(client: Client) -> int:
@@ -331,7 +336,7 @@ async def test_every_kept_form_of_an_id_names_its_delivery(client, consume):
         assert await backlog(client) == 5 - index
 
 
-async def test_a_position_acknowledges_only_what_was_received_again_and_warns(client, consume, caplog):
+async def test_a_position_has_no_effect_until_it_is_received_again_and_is_then_refused(client, consume):
     consumer = await consume("stream")
     *_, last = await take(consumer, 3)
     await fail_with(client, last)
@@ -339,9 +344,24 @@ async def test_a_position_acknowledges_only_what_was_received_again_and_warns(cl
         await consumer.ack(str(last.id))
         assert await backlog(client) == 3
         await take(consumer)
-    await consumer.ack(str(last.id))
+    with pytest.raises(InvalidArgument, match=r"message\.id\.receipt"):
+        consumer.ack(str(last.id))
+    assert await backlog(client) == 3
+
+
+async def test_a_transaction_of_another_task_does_not_cover_messages_that_it_does_not_name(client, consume):
+    async def commit(*messages: Message) -> None:
+        async with client.transaction() as tx:
+            for message in messages:
+                tx.ack(message)
+
+    consumer = await consume("stream")
+    *_, last = await take(consumer, 3)
+    with pytest.raises(TransactionConflict, match="may be handling earlier messages"):
+        await asyncio.create_task(commit(last))
+    assert await backlog(client) == 3
+    await asyncio.create_task(commit(*await take(consumer, 3)))
     assert await backlog(client) == 0
-    assert caplog.text.count("message.id.receipt") == 1
 
 
 @pytest.mark.parametrize("kind", ["queue", "key-ordered"])

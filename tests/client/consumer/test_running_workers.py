@@ -6,7 +6,9 @@ import signal
 import threading
 from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import Future
+from dataclasses import make_dataclass
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 
@@ -572,6 +574,8 @@ async def test_a_returned_task_decides_the_outcome(client, queue, shard, outcome
         lambda tasks: dict(enumerate(tasks)),
         lambda tasks: [[], {"mail": tasks}],
         lambda tasks: {tasks[0]: tasks[1:]},
+        lambda tasks: {"order": 7, "mails": [None, *tasks]},
+        lambda tasks: make_dataclass("Sent", ["order", "mails"])(7, tasks),
     ],
 )
 @pytest.mark.parametrize("outcome", ["result", "error", "pending"])
@@ -609,9 +613,9 @@ async def test_a_worker_says_once_that_it_waits_for_returned_tasks(client, queue
 
 
 @pytest.mark.parametrize("is_cyclic", [False, True])
-async def test_returned_state_is_not_awaited(client, queue, shard, is_cyclic) -> None:
+async def test_the_futures_of_a_returned_service_are_not_awaited(client, queue, shard, is_cyclic) -> None:
     await send(client, b"0")
-    state = {"shutdown": asyncio.get_running_loop().create_future()}
+    state = {"service": SimpleNamespace(shutdown=asyncio.get_running_loop().create_future())}
     state["first"] = state["second"] = state if is_cyclic else 1
 
     async def handle(message: Message) -> object:

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Protocol
+from typing import TYPE_CHECKING, Annotated, Protocol, cast
 
 import typer
 
@@ -197,7 +197,8 @@ def _ack(consumer: Consumer, type: SubscriptionKind, messages: Sequence[Message]
     """
     if type is SubscriptionKind.stream:
         # Acknowledgements are cumulative, so the last message of each shard covers the earlier messages.
-        messages = list({message.id.shard: message for message in messages}.values())
+        last = {message.id.shard: message for message in messages}
+        return {shard: cast("StreamConsumer", consumer).ack_up_to(message) for shard, message in last.items()}
     return {message.id.shard: consumer.ack(message) for message in messages}
 
 

@@ -305,7 +305,7 @@ class Redriving:
         if not self._dry_run:
             if self._selection.is_all and refused is None:
                 for message in {message.id.shard: message for message in stored}.values():
-                    await consumer.ack(message)
+                    await consumer.ack_up_to(message)
             else:
                 await self._acknowledge([(message.id.shard, _offset(message)) for message in stored])
         if self._progress is not None:

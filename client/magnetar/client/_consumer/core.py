@@ -20,6 +20,7 @@ from magnetar.client._consumer.topic_consumer import TopicConsumer, TopicSetting
 from magnetar.client._consumer.worker import TopicSlot
 from magnetar.client._core.completion import Completion
 from magnetar.client._core.lifetime import Lifetime
+from magnetar.client._core.receivers import Receivers
 from magnetar.client._fetcher.assignment_task import AssignmentTask, OnShards
 from magnetar.client._fetcher.dead_letter_producer import DeadLetters
 from magnetar.client._fetcher.nacks import Backoff
@@ -77,6 +78,7 @@ class ConsumerCore(ConsumerStatus, ABC):
         self.is_local = False
         """Whether geo-replication must leave the subscription out, because its user stores offsets of this cluster."""
         self.redelivery = redelivery
+        self.receivers = Receivers(of_threads=False)
         self.has_deadlines = has_deadlines
         self.on_overdue: list[Callable[[int, int], None]] = []
         """Worker callbacks, each called with the shard and offset of a message whose ack timeout has expired."""

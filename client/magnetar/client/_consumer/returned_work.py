@@ -1,12 +1,13 @@
 """Finds the work that a handler returns, such as `[pool.submit(mail, to) for to in users]`.
 
-A collection that also holds other values may be the application's state, with futures that have nothing to do with the
-message. It is a mere value, and the search ends at the first such item.
+The search covers the built-in collections, named tuples and dataclasses. It does not enter other objects, such as a
+client of a database, whose tasks have nothing to do with the message.
 """
 
 import asyncio
-from collections.abc import Collection, Iterator
+from collections.abc import Collection
 from concurrent.futures import Future
+from dataclasses import fields, is_dataclass
 from inspect import (
     AGEN_CREATED,
     CORO_CREATED,
@@ -19,12 +20,14 @@ from inspect import (
     iscoroutine,
     isgenerator,
 )
-from itertools import islice
+from typing import cast
 
 from magnetar.client._producer.receipts import Receipt
 from magnetar.client.message_id import MessageId
 
 DEPTH_MAX = 100
+OTHER_VALUES_MAX = 1000
+"""The search ends after this many values that are not work, so that a large result costs little."""
 
 
 def is_plain_value(result: object) -> bool:
@@ -39,43 +42,45 @@ def is_plain_value(result: object) -> bool:
 
 
 def work_in(result: object) -> list[object]:
-    """Returns the work in nested collections that hold nothing else. A dict may have it as its keys or its values."""
-    return _in_collection(result, DEPTH_MAX) or []
+    """Returns the work in a result. A dict may have it as its keys or its values."""
+    search = _Search()
+    search.enter(result, DEPTH_MAX)
+    return search.work
 
 
-def _in_collection(value: object, depth: int) -> list[object] | None:
-    """Returns None if the value is anything but a collection of work."""
-    if depth == 0:
-        return None
+class _Search:
+    def __init__(self) -> None:
+        self.work: list[object] = []
+        self._others_left = OTHER_VALUES_MAX
+        self._entered: set[int] = set()
+
+    def enter(self, value: object, depth: int) -> None:
+        if depth == 0 or id(value) in self._entered:
+            return
+        for items in _parts_of(value):
+            self._entered.add(id(value))
+            for item in list(items):  # Other threads may change the collection.
+                found = len(self.work)
+                if isinstance(item, Future | asyncio.Future | Receipt) or iscoroutine(item):
+                    self.work.append(item)
+                else:
+                    self.enter(item, depth - 1)
+                self._others_left -= len(self.work) == found
+                if self._others_left <= 0:
+                    break
+
+
+def _parts_of(value: object) -> list[Collection[object]]:
     # The types must be exact, because a subclass may be lazy.
     if type(value) is dict:
-        keys, values = _in_items(value, depth), _in_items(value.values(), depth)
-        return keys + (values or []) if keys else values
-    if type(value) is list or type(value) is tuple or type(value) is set:
-        return _in_items(value, depth)
-    return None
-
-
-def _in_items(items: Collection[object], depth: int) -> list[object] | None:
-    work: list[object] = []
-    for item in _copied_on_demand(items):
-        if isinstance(item, Future | asyncio.Future | Receipt) or iscoroutine(item):
-            work.append(item)
-        elif (nested := _in_collection(item, depth - 1)) is None:
-            return None
-        else:
-            work += nested
-    return work
-
-
-def _copied_on_demand(items: Collection[object]) -> Iterator[object]:
-    """Yields from a copy, because other threads may change the collection. Most searches need only its first item."""
-    try:
-        first = list(islice(items, 1))
-    except RuntimeError:  # Another thread has just changed the collection.
-        first = []
-    yield from first
-    yield from list(items)[len(first) :]
+        return [value.values(), value]
+    if type(value) is list or type(value) is tuple or type(value) is set or type(value) is frozenset:
+        return [value]
+    if issubclass(type(value), tuple) and hasattr(type(value), "_fields"):
+        return [cast(tuple[object, ...], value)]
+    if is_dataclass(kind := type(value)):
+        return [[getattr(value, one.name, None) for one in fields(kind)]]
+    return []
 
 
 def check_started(result: object) -> None:

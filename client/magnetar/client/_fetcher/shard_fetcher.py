@@ -14,6 +14,7 @@ from typing import Protocol
 
 from magnetar.client._core.acks import CreditBudget
 from magnetar.client._core.completion import Completion
+from magnetar.client._core.receivers import Receivers
 from magnetar.client._fetcher.ancestors import TakenEnd
 from magnetar.client._fetcher.assignment_task import AssignmentTask
 from magnetar.client._fetcher.dead_letter_producer import DeadLetters
@@ -58,6 +59,7 @@ class FetcherCore(Protocol):
     """Whether the application left the key order to the subscription."""
     is_local: bool
     redelivery: Backoff
+    receivers: Receivers
     stop_at_end: bool
     slot_messages_max: int
     """How many messages of one slot the broker may deliver before they are acknowledged, or 0 for no limit."""

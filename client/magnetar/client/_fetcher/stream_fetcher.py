@@ -2,10 +2,12 @@
 
 import asyncio
 import logging
+from functools import partial
 
 from magnetar.client._core.acks import AckGroup
 from magnetar.client._core.completion import Completion
 from magnetar.client._fetcher.ancestors import TakenEnd
+from magnetar.client._fetcher.held_acks import HELD_MAX, HeldAcks
 from magnetar.client._fetcher.progress import StreamPosition, Void
 from magnetar.client._fetcher.shard_fetcher import FetcherOwner
 from magnetar.client._fetcher.stream_member import StreamMember
@@ -16,7 +18,7 @@ from magnetar.client._fetcher.subscription_fetcher import (
 from magnetar.client._transport.connection import ConsumeStream
 from magnetar.client._transport.lookup import ShardLocation
 from magnetar.client._transport.reconnect import LinkContext
-from magnetar.client.errors import InvalidArgument, TransactionAborted
+from magnetar.client.errors import ClusterUnavailable, InvalidArgument, MagnetarError, TransactionAborted
 from magnetar.client.message import MessageBatch
 from magnetar.client.message_id import MessageId, cursor_version_of, generation_of
 from magnetar.v1 import broker_pb2
@@ -45,8 +47,11 @@ class StreamFetcher(SubscriptionFetcher):
         self._release_ends: asyncio.TimerHandle | None = None
         """The deadline timer for releasing the shard, set while another consumer waits for it."""
         self._ambiguous_end = 0
-        """The end of the offsets that the application received before it started over, or 0 after the warning."""
-        self._has_warned = False
+        """The end of the offsets that the application received before it started over."""
+        self.held = HeldAcks()
+        self._waiting_for_this: set[StreamFetcher] = set()
+        """The fetchers whose held acknowledgements wait for this shard: this one, and those of its descendants."""
+        self._stall_check: asyncio.TimerHandle | None = None
         self._restart_generation = 0
         """The generation that began when a transaction last failed."""
 
@@ -56,25 +61,39 @@ class StreamFetcher(SubscriptionFetcher):
         if self.cursor_version != before:
             self._ambiguous_end = self._progress.given_max
 
-    def warn_if_ambiguous(self, offset: int) -> None:
-        """Warns about an acknowledgement by position that may be meant for an earlier delivery."""
+    def took(self, batch: MessageBatch, start: int, stop: int) -> None:
+        position = self._progress
+        if batch.generation == position.generation:
+            self.held.received(position.received, batch.offsets, position.first_unacknowledged)
+        super().took(batch, start, stop)
+
+    def refuse_if_ambiguous(self, offset: int) -> None:
+        """Raises InvalidArgument for an acknowledgement by position that may be meant for an earlier delivery."""
         if offset < min(self._ambiguous_end, self._progress.given):
-            self._ambiguous_end, self._has_warned = 0, True
-            log.warning(
-                "this id may be from before a seek or a failed transaction, but it acknowledges the messages that were "
-                "received again: store message.id.receipt instead of str(message.id) "
-                "(topic=`%s` subscription=`%s` id=`%s:%s`)",
-                self.topic, self._core.subscription, self.shard_id, offset,
-            )  # fmt: skip
+            raise InvalidArgument(
+                "the message was received both before and after a seek or a failed transaction, and this id does not "
+                "say which delivery was handled: store message.id.receipt instead of str(message.id) "
+                f"(topic=`{self.topic}` subscription=`{self._core.subscription}` id=`{self.shard_id}:{offset}`)"
+            )
+
+    def ack(self, batch: MessageBatch, index: int) -> Completion:
+        if not self._progress.ack(batch, index):
+            return nothing_to_do()
+        return self._raised() if self._waiting_for_this else self._queued()
+
+    def ack_batch(self, batch: MessageBatch) -> Completion:
+        return self.ack(batch, len(batch) - 1)
 
     def ack_up_to(self, offset: int) -> Completion:
-        position = self._progress
-        if offset >= position.given_max:
+        self._check_received(offset)
+        return self._raised() if self._progress.ack_up_to(offset) else nothing_to_do()
+
+    def _check_received(self, offset: int) -> None:
+        if offset >= self._progress.given_max:
             raise InvalidArgument(
                 "this consumer has not received the message: use seek(After(id)) to move the subscription past it "
                 f"(topic=`{self.topic}` id=`{self.shard_id}:{offset}`)"
             )
-        return self._queued() if position.ack_up_to(offset) else nothing_to_do()
 
     def nack(self, batch: MessageBatch, index: int, delay_s: float | None = None, reason: str = "") -> Completion:
         raise InvalidArgument("a stream consumer has no nack: call seek(message.id) to receive the message again")
@@ -84,7 +103,7 @@ class StreamFetcher(SubscriptionFetcher):
 
     def acknowledge_end(self, offset: int) -> Completion:
         self._progress.raise_floor(offset)
-        return self._queued()
+        return self._raised()
 
     def follow(self, seeks: int | None) -> None:
         super().follow(seeks)
@@ -121,6 +140,8 @@ class StreamFetcher(SubscriptionFetcher):
 
     def _forget(self, void: Void) -> None:
         super()._forget(void)
+        if void is Void.ALL:
+            self._drop_held(None)
         if void is Void.ALL and self._deferred is not None:
             deferred, self._deferred = self._deferred, AckGroup()
             deferred.end()  # These acknowledgements are void, like all others from before a seek.
@@ -133,6 +154,107 @@ class StreamFetcher(SubscriptionFetcher):
         self._forget_release()
         super()._lost()
 
+    # --- acknowledgements that do not cover earlier messages ---
+
+    def ack_only(self, first: int, last: int) -> Completion:
+        """Acknowledges the received messages from `first` to `last`, once all earlier ones are acknowledged.
+
+        Raises:
+            InvalidArgument: The messages were never received, or too many acknowledgements wait.
+        """
+        self._check_received(last)
+        if last >= self._progress.given:
+            return nothing_to_do()
+        if self._dead or (first <= self._first_unfinished and self._unfinished_ancestor() is None):
+            self._progress.raise_floor(max(last + 1, self._progress.first_unacknowledged))
+            return self._raised()
+        if len(self.held) >= HELD_MAX:
+            raise InvalidArgument(self._why_held(f"{HELD_MAX:,} acknowledgements wait"))
+        completion = self.held.add(first, last + 1)
+        self._send_held()
+        if self._stall_check is None:
+            self._check_stall(None)
+        return completion
+
+    @property
+    def _floor(self) -> int:
+        """The offset below which the application or another consumer has acknowledged everything."""
+        return max(self._progress.first_unacknowledged, self._progress.floor)
+
+    @property
+    def _first_unfinished(self) -> int:
+        return self.held.next_message(self._floor)
+
+    def _unfinished_ancestor(self) -> StreamFetcher | None:
+        return next((one for one in self.unfinished_ancestors() if one._floor < one.received_end), None)
+
+    def _raised(self) -> Completion:
+        """Like `_queued`, and also sends the held acknowledgements that the new floor allows."""
+        queued = self._queued()
+        self._wake_held()
+        return queued
+
+    def _wake_held(self) -> None:
+        waiting, self._waiting_for_this = self._waiting_for_this, set()
+        for fetcher in waiting:
+            fetcher._send_held()
+
+    def _send_held(self) -> None:
+        if not self.held:
+            return
+        self._waiting_for_this.add(self)
+        if (ancestor := self._unfinished_ancestor()) is not None:
+            ancestor._waiting_for_this.add(self)
+            return
+        floor, ready = self.held.take_ready(self._floor)
+        if ready:
+            sent = self.acknowledge_end(floor)
+            sent.listen(partial(self._end_held, ready, sent))
+
+    def _end_held(self, held: list[Completion], sent: Completion) -> None:
+        for completion in held:
+            if isinstance(sent.error, ClusterUnavailable):
+                completion.end(sent.error)  # The request is sent again, so only waiting callers see the error.
+            else:
+                self._end(completion, sent.error)
+
+    def _drop_held(self, error: MagnetarError | None) -> None:
+        if self._stall_check is not None:
+            self._stall_check.cancel()
+            self._stall_check = None
+        for completion in self.held.take_all():
+            self._end(completion, error)
+
+    def _check_stall(self, before: tuple[int, int] | None) -> None:
+        """Warns once if held acknowledgements have waited for the same message for the length of the timeout."""
+        first = self._unfinished_ancestor() or self
+        if not self.held:
+            self._stall_check = None
+        elif (now := (first.shard_id, first._first_unfinished)) == before:
+            log.warning("%s", self._why_held("acknowledgements wait"))
+        else:
+            self._stall_check = self._loop.call_later(self._cluster.timeout_s, self._check_stall, now)
+
+    def _why_held(self, problem: str) -> str:
+        first = self._unfinished_ancestor() or self
+        return (
+            f"{problem} for an earlier message, because several threads or tasks use this consumer: acknowledge every "
+            "message, or call ack_up_to if all earlier ones are handled "
+            f"(topic=`{self.topic}` subscription=`{self._core.subscription}` "
+            f"id=`{first.shard_id}:{first._first_unfinished}`)"
+        )
+
+    def finish(self) -> Completion:
+        self._send_held()
+        if self.held:
+            problem = "the consumer was closed while acknowledgements waited"
+            self._drop_held(InvalidArgument(self._why_held(problem)))
+        return super().finish()
+
+    def _end_all(self, error: MagnetarError | None) -> None:
+        self._drop_held(error)
+        super()._end_all(error)
+
     # --- transactions ---
 
     @property
@@ -143,6 +265,11 @@ class StreamFetcher(SubscriptionFetcher):
     @property
     def received_end(self) -> int:
         return self._progress.given
+
+    def is_ack_cumulative(self) -> bool:
+        """Returns whether an acknowledgement by the calling thread or task covers the earlier messages."""
+        assignment = self._core.assignment
+        return self._core.receivers.is_cumulative(is_callback=assignment is not None and assignment.is_calling_this)
 
     @property
     def has_repeated(self) -> bool:
@@ -186,8 +313,7 @@ class StreamFetcher(SubscriptionFetcher):
     def start_over(self) -> None:
         """Delivers again everything that is not acknowledged, because a transaction has failed."""
         if not self._dead and self._finish is None and not self._progress.is_moving:
-            if not self._has_warned:  # Transactions can fail often, and one warning is enough.
-                self._ambiguous_end = self._progress.given_max
+            self._ambiguous_end = self._progress.given_max
             self._forget(self._progress.start_over())
             self._restart_generation = self.generation
             self._open_again("a transaction has failed")

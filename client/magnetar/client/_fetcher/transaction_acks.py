@@ -144,6 +144,9 @@ class StreamClaim(ShardClaim[StreamFetcher]):
     def __init__(self, fetcher: StreamFetcher) -> None:
         super().__init__(fetcher)
         self._start = self._end = fetcher.first_unacknowledged
+        self.is_cumulative = True
+        """If false, the claim must name every message that it covers."""
+        self._named: list[OffsetRange] = []
         self._is_exclusive = fetcher.defer_acks()
         if not self._is_exclusive:
             self.conflict = "another transaction of this consumer is acknowledging messages of the same shard"
@@ -151,7 +154,8 @@ class StreamClaim(ShardClaim[StreamFetcher]):
     def add(self, batch: MessageBatch, indices: range) -> None:
         if batch.offsets[indices[0]] < self._start:
             self.conflict = "a message was already acknowledged"
-        self.extend_to(batch.offsets[indices[-1]] + 1)
+        self._named.append((batch.offsets[indices[0]], batch.offsets[indices[-1]] + 1))
+        self.extend_to(self._named[-1][1])
 
     def extend_to(self, end: int) -> None:
         self._end = max(self._end, end)
@@ -159,7 +163,17 @@ class StreamClaim(ShardClaim[StreamFetcher]):
     def ranges(self) -> Sequence[OffsetRange]:
         if self.fetcher.has_repeated:
             self.conflict = "the shard was assigned to another consumer in the meantime"
+        elif not (self.is_cumulative or self.conflict or self._names_all()):
+            self.conflict = "another thread or task may be handling earlier messages: pass each message to tx.ack"
         return [(self._start, self._end)]
+
+    def _names_all(self) -> bool:
+        floor = self._start
+        for first, end in merged(self._named):
+            if first > self.fetcher.held.next_message(floor):
+                return False
+            floor = max(floor, end)
+        return floor >= self._end
 
     def end(self, *, committed: bool) -> None:
         super().end(committed=committed)
@@ -186,7 +200,9 @@ class TransactionAcks:
     def __bool__(self) -> bool:
         return bool(self.claims) or self._conflict is not None
 
-    def add(self, fetcher: QueueFetcher | StreamFetcher, batch: MessageBatch, indices: range) -> None:
+    def add(
+        self, fetcher: QueueFetcher | StreamFetcher, batch: MessageBatch, indices: range, is_cumulative: bool
+    ) -> None:
         """Adds these messages of a batch. In a stream, also adds the earlier messages of the shard's ancestors."""
         if batch.generation != fetcher.generation:
             self._conflict = conflict(fetcher, "the consumer started over after it received a message")
@@ -199,7 +215,11 @@ class TransactionAcks:
                     claim = self._claim(ancestor)
                     assert isinstance(claim, StreamClaim)
                     claim.extend_to(ancestor.received_end)
-            self._claim(fetcher).add(batch, indices)
+                    claim.is_cumulative &= is_cumulative
+            claim = self._claim(fetcher)
+            assert isinstance(claim, StreamClaim)
+            claim.add(batch, indices)
+            claim.is_cumulative &= is_cumulative
 
     def _claim(self, fetcher: QueueFetcher | StreamFetcher) -> QueueClaim | StreamClaim:
         claim = self.claims.get(fetcher)

@@ -14,6 +14,7 @@ from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
 from math import inf
+from threading import get_ident
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from magnetar.client import consumer as aio_consumer
@@ -21,6 +22,7 @@ from magnetar.client._consumer.stop_signals import STOP_SIGNALS, calling_on
 from magnetar.client._consumer.worker_task import WorkerTask
 from magnetar.client._core.inbox import CLOSED_WINDOW, Call
 from magnetar.client._core.portal import Portal
+from magnetar.client._core.receivers import Receivers
 from magnetar.client._core.text_forms import Duration
 from magnetar.client._producer.receipts import Acknowledgement
 from magnetar.client.errors import (
@@ -46,6 +48,8 @@ ReceiverT = TypeVar("ReceiverT", bound=aio_consumer.Receiver)
 ConsumerT = TypeVar("ConsumerT", bound=aio_consumer.Consumer)
 ReceivedT = TypeVar("ReceivedT", bound=Message | Iterable[Message] | None)
 MessageT = TypeVar("MessageT", bound=Message | None)
+
+_Ack = Callable[[Message | MessageBatch], Acknowledgement]
 
 
 class _Receiver(Scoped[ReceiverT], Generic[ReceiverT, ValueT_co]):  # noqa: UP046
@@ -177,16 +181,21 @@ class _Consumer(_Receiver[ConsumerT, ValueT_co]):
         Returns:
             A future that completes when the acknowledgement is durable.
         """
+        return self._post_ack(messages, self._inner.ack, True)
+
+    def _post_ack(
+        self, messages: Message | MessageBatch | MessageId | str, ack: _Ack, is_cumulative: bool
+    ) -> Future[None]:
         if self._outcomes.failures:
             self._raise_unseen()
         future: LazyFuture[None] = LazyFuture(self._outcomes)
         burst = self._bursts.current
-        call: Call = _Consumer._ack, (self, future, messages)
+        call: Call = _Consumer._ack, (self, future, messages, ack)
         if isinstance(messages, Message):
             window = burst if messages in burst.messages else CLOSED_WINDOW
         elif isinstance(messages, MessageId | str):
             # The application may receive the fetched messages before the loop handles this call.
-            call, window = (self._ack_id, (future, messages, self._first_unreceived(messages))), burst
+            call, window = (self._ack_id, (future, messages, self._first_unreceived(messages), is_cumulative)), burst
         else:
             window = CLOSED_WINDOW
         if not self._inbox.add(call, window):
@@ -202,15 +211,17 @@ class _Consumer(_Receiver[ConsumerT, ValueT_co]):
             return [message for message in self._queue.fetched.copy() if message._batch.source.shard_id == shard][:1]
         return []
 
-    def _ack(self, future: LazyFuture[None], messages: Message | MessageBatch) -> None:
+    def _ack(self, future: LazyFuture[None], messages: Message | MessageBatch, ack: _Ack) -> None:
         try:
-            self._outcomes.follow(future, self._inner.ack(messages)._group)
+            self._outcomes.follow(future, ack(messages)._group)
         except MagnetarError as error:
             self._outcomes.refuse(future, error)
 
-    def _ack_id(self, future: LazyFuture[None], id: MessageId | str, unreceived: list[Message]) -> None:
+    def _ack_id(
+        self, future: LazyFuture[None], id: MessageId | str, unreceived: list[Message], is_cumulative: bool
+    ) -> None:
         try:
-            self._outcomes.follow(future, self._inner._ack_id(id, unreceived)._group)
+            self._outcomes.follow(future, self._inner._ack_id(id, unreceived, is_cumulative)._group)
         except MagnetarError as error:
             self._outcomes.refuse(future, error)
 
@@ -235,7 +246,23 @@ class StreamConsumer(_Consumer[aio_consumer.StreamConsumer, ValueT_co]):
 
     def __init__(self, portal: Callable[[], Portal], inner: aio_consumer.StreamConsumer) -> None:
         super().__init__(portal, inner)
-        self._series = AckSeries(self._inbox, lambda message: inner.ack(message), self._outcomes)
+        self._series = AckSeries(self._inbox, lambda message: inner.ack_up_to(message), self._outcomes)
+        self._receivers = self._core.receivers = Receivers(of_threads=True)
+
+    def receive(self, timeout: float | None = None) -> Message[ValueT_co]:
+        """Returns the next message. See `magnetar.client.sync.QueueConsumer.receive`."""
+        if get_ident() != self._receivers.latest:
+            self._receivers.note()
+        return super().receive(timeout)
+
+    def __next__(self) -> Message[ValueT_co]:
+        if get_ident() != self._receivers.latest:
+            self._receivers.note()
+        return super().__next__()
+
+    def _receive(self, receive: Callable[[], Coroutine[Any, Any, ReceivedT]]) -> ReceivedT:
+        self._receivers.note()
+        return super()._receive(receive)
 
     def ack(self, messages: Message | MessageBatch | MessageId | str) -> Future[None]:
         """Acknowledges messages, so that they are not redelivered. See `magnetar.client.StreamConsumer.ack`.
@@ -243,18 +270,20 @@ class StreamConsumer(_Consumer[aio_consumer.StreamConsumer, ValueT_co]):
         Returns:
             A future that completes when the acknowledgement is durable.
         """
-        if type(messages) is not Message or self._outcomes.failures:
-            return super().ack(messages)
-        future: LazyFuture[None] = LazyFuture(self._outcomes)
-        if not self._series.extend(future, messages):
-            burst = self._bursts.current
-            if not self._series.begin(future, messages, burst if messages in burst.messages else CLOSED_WINDOW):
-                self._portal().check()
-        return future
+        if self._receivers.is_cumulative():
+            return self.ack_up_to(messages)
+        return self._post_ack(messages, self._inner._ack_only, False)
 
     def ack_up_to(self, message: Message | MessageBatch | MessageId | str) -> Future[None]:
-        """Acknowledges this message and all earlier messages in its shard. This is a more explicit name for `ack`."""
-        return self.ack(message)
+        """Acknowledges this message and all earlier ones. See `magnetar.client.StreamConsumer.ack_up_to`."""
+        if type(message) is not Message or self._outcomes.failures:
+            return self._post_ack(message, self._inner.ack_up_to, True)
+        future: LazyFuture[None] = LazyFuture(self._outcomes)
+        if not self._series.extend(future, message):
+            burst = self._bursts.current
+            if not self._series.begin(future, message, burst if message in burst.messages else CLOSED_WINDOW):
+                self._portal().check()
+        return future
 
 
 class QueueConsumer(_Consumer[aio_consumer.QueueConsumer, ValueT_co]):

@@ -25,6 +25,7 @@ from magnetar.client._tooling.consumers import (
     table_fetcher_of,
     table_reader,
 )
+from magnetar.client.message_id import received_id
 from magnetar.client.positions import ReceivedShard
 from magnetar.pipelines._runtime.end_offsets import KnownEnds, TopicShard
 from magnetar.pipelines._runtime.outage_monitor import OutageMonitor
@@ -180,7 +181,11 @@ class PipelineSources:
 
     def ack(self, topic: str, id: MessageId) -> None:
         """Acknowledges a shard up to this message, which no later run needs to read again."""
-        self._sources[topic].ack(id)
+        source = self._sources[topic]
+        if (fetcher := core_of(source).fetcher_of(id.shard)) is not None and id.offset is not None:
+            # The pipeline has processed this position, whichever delivery it came from.
+            id = received_id(id.shard, id.offset, fetcher.cursor_version)
+        source.ack_up_to(id)
 
     async def ends(self, topics: Sequence[str]) -> dict[tuple[str, int], int]:
         """Returns the end offset of each shard that has messages to process."""

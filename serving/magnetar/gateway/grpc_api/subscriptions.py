@@ -197,7 +197,7 @@ class SubscribeCall:
         own = {shard for shard in {one.shard for one in receipts} if await core_of(consumer).has_had(shard)}
         current = [receipt for receipt in receipts if receipt.shard in own and _is_current(receipt, consumer)]
         for acknowledgement in [
-            consumer.ack(received_id(one.shard, one.offset, one.cursor_version)) for one in current
+            consumer.ack_up_to(received_id(one.shard, one.offset, one.cursor_version)) for one in current
         ]:
             await acknowledgement
         # The broker ignores an acknowledgement that a seek has overtaken.
