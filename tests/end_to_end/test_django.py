@@ -495,6 +495,34 @@ def test_transactions_on_sqlite_take_the_lock_early_only_after_a_conflict(shop):
     assert "magnetar.W001" in shop.log
 
 
+OVERLAPPING = """
+from concurrent.futures import ThreadPoolExecutor
+from django.db import transaction
+from magnetar.integrations.django import Outbox
+from shop.models import Order
+
+def request(cents, meanwhile):
+    with transaction.atomic():
+        Outbox("prices").send(b"%d" % cents, key="a")
+        meanwhile()
+        Order.objects.filter(reference="a").update(cents=cents)
+
+Order.objects.create(reference="a", customer="ann", cents=0)
+request(2, lambda: ThreadPoolExecutor().submit(request, 1, lambda: None).result())
+"""
+
+
+def test_after_the_migration_the_last_message_is_that_of_the_last_commit(shop, client, postgres):
+    shop.manage("migrate", "magnetar", "0001")
+    shop.manage("magnetar_relay", exit_code=1)
+    assert "manage.py migrate" in shop.log
+    shop.manage("migrate")
+    shop.manage("shell", "-c", OVERLAPPING)
+    shop.manage("magnetar_relay", "--no-wait")
+    assert [message.payload for message in stored(client, "prices")] == [b"1", b"2"]
+    assert rows(postgres, "SELECT cents FROM shop_order") == [(2,)]
+
+
 def test_the_relay_connects_with_timeouts_unless_the_project_has_its_own(shop, client, postgres):
     shop.add("settings.py", 'DATABASES["default"]["OPTIONS"] = {"connect_timeout": 77}\n')
     report = """

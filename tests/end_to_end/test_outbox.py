@@ -26,7 +26,7 @@ from alembic.operations import Operations
 from docs.manual import ROOT, blocks_of
 from pydantic import BaseModel, create_model
 from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, async_sessionmaker, create_async_engine
-from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, relationship, scoped_session, sessionmaker
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, scoped_session, sessionmaker
 
 from magnetar.cli.verbs import run_command_line
 from magnetar.client import ClusterUnavailable, InvalidArgument, MessageTooLarge, Schema, SchemaMismatch
@@ -139,6 +139,11 @@ def until(condition):
     while not condition():
         assert time.monotonic() < deadline
         time.sleep(0.02)
+
+
+def waiting(url):
+    with closing(database_of(url)) as database:
+        return [row.message.payload for row in Table(database).waiting(())]
 
 
 def engine_of(url, driver="psycopg"):
@@ -258,7 +263,8 @@ def test_a_paused_relay_neither_repeats_a_row_nor_deletes_one_that_reuses_its_id
             assert relayed(url, client) == 1
             with transaction(url) as connection:
                 Outbox(topic).send(connection, b"second", key="k")
-                connection.execute("UPDATE magnetar_outbox SET id = 1")
+            with transaction(url) as connection:
+                connection.execute(f"UPDATE magnetar_outbox SET id = {first_id}")
 
     def after_reading(skipped):
         rows = original(skipped)
@@ -268,6 +274,8 @@ def test_a_paused_relay_neither_repeats_a_row_nor_deletes_one_that_reuses_its_id
     setattr(relay._table, paused_in, after_reading if paused_in == "waiting" else lambda r: overtaken() or original(r))
     with transaction(url) as connection:
         Outbox(topic).send(connection, b"first", key="k")
+    with transaction(url) as connection:
+        [(first_id,)] = connection.execute("SELECT id FROM magnetar_outbox")
     relay.run(wait=False)
     assert payloads(client, topic) == [b"first", b"second"]
 
@@ -289,7 +297,7 @@ def test_a_row_that_cannot_be_published_holds_back_only_its_key(url, client, top
         orders.send(connection, Order(id=5), key="ann")
     assert relayed(url, client) == 0
     found = status(url)
-    assert (found.rows, [(row.id, row.key) for row in found.failures]) == (4, [(2, "ann"), (5, None)])
+    assert (found.rows, [row.key for row in found.failures]) == (4, ["ann", None])
     assert found.failures[0].error in caplog.text
     client.admin.schemas.compatibility(f"{topic}-value", "none")
     with running(Relay(url, client)):
@@ -379,7 +387,7 @@ def test_a_read_is_limited_in_bytes(url):
         for _ in range(4):
             Outbox("t").send(connection, bytes(4 << 20))
     with closing(database_of(url)) as database:
-        assert [row.id for row in Table(database).waiting(())] == [1, 2]
+        assert len(Table(database).waiting(())) == 2
         assert Table(database).waiting(["public/default/t"]) == []
 
 
@@ -451,6 +459,96 @@ def test_a_relay_polls_less_often_only_while_its_reads_stay_slow(sqlite_url, cli
     assert pauses_s == [0.1, 0.1, 0.1, 8, 0.1]
 
 
+# --- the order of commits ---
+
+
+def test_overlapping_transactions_are_published_in_the_order_of_their_commits(url, client, topic):
+    """Each sends before or after it changes two rows, with its keys in any order, while two relays run."""
+    with transaction(url) as connection:
+        connection.execute("DROP TABLE IF EXISTS histories")
+        connection.execute("CREATE TABLE histories (id text PRIMARY KEY, history text)")
+        connection.execute("INSERT INTO histories VALUES ('a', ''), ('b', ''), ('c', '')")
+
+    def requests(seed):
+        chance = random.Random(seed)
+        with closing(opened(url) if seed % 2 or "sqlite" in url else psycopg2.connect(url)) as connection:
+            for number in range(25):
+                name, keys, place = f"{seed}.{number}", chance.sample("abc", 2), chance.randrange(3)
+                for step, changed in enumerate([*sorted(keys), None]):
+                    for key in keys if step == place else ():
+                        Outbox(topic).send(connection, name.encode(), key=key)
+                    if changed:
+                        statement = f"UPDATE histories SET history = history || ' {name}' WHERE id = '{changed}'"
+                        connection.cursor().execute(statement)
+                connection.commit()
+
+    relays = [Relay(url, client, poll_interval=0.01) for _ in range(2)]
+    with running(relays[0]), running(relays[1]), ThreadPoolExecutor(4) as threads:
+        list(threads.map(requests, range(4)))
+        until(lambda: not status(url).rows)
+    published = {}
+    for message in stored(client, topic):
+        published[message.key] = f"{published.get(message.key, '')} {message.payload.decode()}"
+    with transaction(url) as connection:
+        assert published == dict(connection.execute("SELECT id, history FROM histories").fetchall())
+        connection.execute("DROP TABLE histories")
+
+
+def follows_commits(url, **options):
+    """Returns whether the rows of two overlapping transactions are in the order of their commits."""
+    with psycopg.connect(url, **options) as last, psycopg.connect(url, **options) as first:
+        Outbox("t").send(last, b"last 1", key="k")
+        Outbox("t").send(first, b"first", key="k")
+        with last.transaction(force_rollback=True):
+            Outbox("t").send(last, b"rolled back", key="k")
+        Outbox("t").send(last, b"last 2", key="k")
+    return waiting(url)[-3:] == [b"first", b"last 1", b"last 2"]
+
+
+def test_the_order_needs_only_the_right_to_insert_and_fails_no_serializable_transaction(postgres_url):
+    with transaction(postgres_url) as connection:
+        connection.execute("CREATE ROLE shop LOGIN; GRANT INSERT ON magnetar_outbox TO shop; ANALYZE magnetar_outbox")
+    serializable = "-c default_transaction_isolation=serializable"
+    assert follows_commits(postgres_url, user="shop", options=serializable)
+    with psycopg.connect(postgres_url, options=serializable) as connection:
+        Outbox("t").send(connection, b"x")
+        connection.execute("SET CONSTRAINTS ALL IMMEDIATE")
+        locks = "SELECT 1 FROM pg_locks WHERE mode = 'SIReadLock' AND pid = pg_backend_pid()"
+        assert connection.execute(locks).fetchall() == []
+
+
+def upgrade_with_alembic(url):
+    outbox_table(metadata := sqlalchemy.MetaData())
+    with engine_of(url).begin() as connection:
+        context = MigrationContext.configure(connection, opts={"include_name": lambda name, *_: name != "accounts"})
+        migration = produce_migrations(context, metadata)
+        for operations in migration.upgrade_ops, migration.downgrade_ops, migration.upgrade_ops:
+            code = render_python_code(operations, migration_context=context)
+            exec(f"if True:\n    {code}", {"op": Operations(context), "sa": sqlalchemy})
+        assert compare_metadata(context, metadata) == []
+
+
+@pytest.mark.parametrize("upgrade", [create_table, upgrade_with_alembic])
+def test_a_relay_refuses_a_table_without_the_trigger_until_it_is_upgraded(postgres_url, client, upgrade):
+    with transaction(postgres_url) as connection:
+        connection.execute("DROP FUNCTION magnetar_outbox_order CASCADE")
+    assert not follows_commits(postgres_url)
+    with pytest.raises(DatabaseFailed, match=r"lacks the trigger.*alembic"):
+        Relay(postgres_url, client).run()
+    for _ in range(2):
+        upgrade(postgres_url)
+    assert follows_commits(postgres_url)
+    assert relayed(postgres_url, client) == 6
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
+def test_create_all_creates_the_trigger(postgres_url, driver):
+    outbox_table(metadata := sqlalchemy.MetaData())
+    metadata.drop_all(engine := engine_of(postgres_url, driver))
+    metadata.create_all(engine)
+    assert follows_commits(postgres_url)
+
+
 # --- SQLAlchemy and Alembic ---
 
 
@@ -472,30 +570,23 @@ def with_an_account(url):
     return engine
 
 
-def is_locked(url):
-    with psycopg.connect(url) as other:
-        return not other.execute("SELECT id FROM accounts FOR UPDATE SKIP LOCKED").fetchall()
-
-
 @pytest.mark.parametrize("is_scoped", [False, True], ids=["session", "scoped session"])
-async def test_a_session_locks_its_changed_rows_before_it_inserts_the_message(postgres_url, is_scoped):
-    """Otherwise, the transaction with the earlier message could commit the later state."""
+async def test_a_session_sends_after_the_transactions_that_commit_before_it(postgres_url, is_scoped):
     sessions = sessionmaker(with_an_account(postgres_url), autoflush=False)
-    with closing(scoped_session(sessions) if is_scoped else sessions()) as session:
-        session.get(Account, 1).state = "paid"
-        assert not is_locked(postgres_url)
-        Outbox("t").send(session, b"paid")
-        assert is_locked(postgres_url)
     engine = create_async_engine(postgres_url.replace(":", "+asyncpg:", 1), poolclass=sqlalchemy.NullPool)
-    sessions = async_sessionmaker(engine, autoflush=False)
-    session = async_scoped_session(sessions, lambda: 0) if is_scoped else sessions()
-    await session.delete(await session.get(Account, 1))
-    await Outbox("t").asend(session, b"deleted")
-    assert is_locked(postgres_url)
-    await session.close()
-    async with engine.begin() as connection:
-        await Outbox("t").asend(connection, b"x")
-    assert status(postgres_url).rows == 1
+    async_sessions = async_sessionmaker(engine, autoflush=False)
+    second = async_scoped_session(async_sessions, lambda: 0) if is_scoped else async_sessions()
+    with closing(scoped_session(sessions) if is_scoped else sessions()) as last:
+        last.get(Account, 1).state = "last"
+        Outbox("t").send(last, b"last", key="1")
+        (await second.get(Account, 1)).state = "second"
+        await Outbox("t").asend(second, b"second", key="1")
+        async with engine.begin() as connection:
+            await Outbox("t").asend(connection, b"first", key="1")
+        await second.commit()
+        last.commit()
+    await second.close()
+    assert waiting(postgres_url) == [b"first", b"second", b"last"]
 
 
 ROUTES = {
@@ -515,73 +606,8 @@ def test_a_session_with_a_replica_commits_the_message_with_its_row(postgres_url,
     with Routing(autoflush=False) as session, session.begin():
         session.get(Account, 1).state = "paid"
         Outbox("t").send(session, b"paid")
-        assert is_locked(postgres_url)
     with transaction(postgres_url) as connection:
         assert connection.execute("SELECT a.xmin = m.xmin FROM accounts a, magnetar_outbox m").fetchall() == [(True,)]
-
-
-@pytest.mark.parametrize("seed", range(8))
-def test_rows_are_locked_in_the_order_in_which_the_flush_writes_them(postgres_url, seed):
-    """In any other order, the locks could deadlock with the flush of a transaction that sends nothing."""
-
-    class Models(DeclarativeBase):
-        pass
-
-    rng, kinds, engine, locked, written = random.Random(seed), [], engine_of(postgres_url), [], []
-    for name in rng.sample("abcde", 5):
-        fields = {"id": mapped_column(sqlalchemy.Text, primary_key=True), "note": mapped_column(sqlalchemy.Text)}
-        for parent in rng.sample(kinds, rng.randint(0, min(2, len(kinds)))):
-            fields[f"{parent.__name__}_id"] = mapped_column(sqlalchemy.ForeignKey(parent.id))
-            fields[parent.__name__] = relationship(parent, backref=rng.choice([None, f"all_{name}"]))
-        kinds.append(type(name, (Models,), {"__tablename__": name, **fields}))
-    Models.metadata.create_all(engine)
-
-    @sqlalchemy.event.listens_for(engine, "after_cursor_execute")
-    def record(_connection, cursor, statement, parameters, _context, is_many):
-        if "FOR NO KEY UPDATE" in statement:
-            locked.extend(id for (id,) in cursor.fetchall())
-        elif statement.startswith(("UPDATE", "DELETE")):
-            written.extend([*one.values()][-1] for one in (parameters if is_many else [parameters]))
-
-    with Session(engine, autoflush=False) as session:
-        session.add_all(rows := [kind(id=letter + kind.__name__) for kind in kinds for letter in "bAaB"])
-        session.flush()
-        for row in rng.sample(rows, 12):
-            session.delete(row) if rng.random() < 0.3 else setattr(row, "note", "changed")
-        Outbox("t").send(session, b"x")
-        assert not written
-        session.flush()
-    Models.metadata.drop_all(engine)
-    assert (len(locked), locked) == (12, written)
-
-
-def test_rows_that_move_away_from_a_deleted_parent_after_a_send_keep_their_new_parent(url):
-    class Models(DeclarativeBase):
-        pass
-
-    class Member(Models):
-        __tablename__ = "members"
-        id = mapped_column(sqlalchemy.Integer, primary_key=True)
-        team = mapped_column(sqlalchemy.ForeignKey("teams.id"))
-
-    class Team(Models):
-        __tablename__ = "teams"
-        id = mapped_column(sqlalchemy.Integer, primary_key=True)
-        note = mapped_column(sqlalchemy.Text)
-        members = relationship(Member)
-
-    Models.metadata.create_all(engine := engine_of(url))
-    with Session(engine, autoflush=False) as session:
-        session.add_all([Team(id=1), Team(id=2), Member(id=1, team=1), Member(id=2, team=1)])
-        session.commit()
-        session.get(Team, 2).note = "merged"
-        session.delete(session.get(Team, 1))
-        Outbox("t").send(session, b"merged")
-        session.execute(sqlalchemy.update(Member).where(Member.id == 1).values(team=2))
-        session.commit()
-        teams = session.scalars(sqlalchemy.select(Member.team).order_by(Member.id)).all()
-    Models.metadata.drop_all(engine)
-    assert teams == [2, None]
 
 
 def test_sending_does_not_flush_objects_that_are_still_incomplete(url):
@@ -591,17 +617,6 @@ def test_sending_does_not_flush_objects_that_are_still_incomplete(url):
         session.add(added := Account(id=2))
         changed.state = added.state = Outbox("t").send(session, b"x")
     assert status(url).rows == 1
-
-
-def test_a_row_is_locked_again_after_the_rollback_of_a_savepoint(postgres_url):
-    with Session(with_an_account(postgres_url), autoflush=False) as session:
-        for _ in range(2):
-            savepoint = session.begin_nested()
-            session.get(Account, 1).state = "paid"
-            Outbox("t").send(session, b"paid")
-            assert is_locked(postgres_url)
-            savepoint.rollback()
-            assert not is_locked(postgres_url)
 
 
 def test_a_row_that_reuses_an_idempotency_key_is_set_aside(url, client, topic):
@@ -678,7 +693,7 @@ def test_alembic_keeps_an_existing_outbox_and_creates_a_missing_one(url, client,
         assert compare_metadata(context, metadata) == []
         Outbox(topic).send(connection, b"x")
         Outbox(topic).send(connection, b"y", key="k")
-        connection.exec_driver_sql("UPDATE magnetar_outbox SET properties = '[' WHERE id = 2")
+        connection.exec_driver_sql("UPDATE magnetar_outbox SET properties = '[' WHERE message_key IS NOT NULL")
     assert relayed(url, client) == 1
     assert (found := status(url)).failed_rows == 1
     assert found.oldest_age_s < WAIT_S

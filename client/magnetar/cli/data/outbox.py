@@ -37,7 +37,7 @@ DatabaseArgument = Annotated[
 
 @app.command()
 def create(database: DatabaseArgument, dry_run: DryRunOption = False, output: OutputOption = Output.table) -> None:
-    """Creates the outbox table, unless it exists. --dry-run prints the SQL, for use in a migration."""
+    """Creates the outbox table, or upgrades it. --dry-run prints the SQL, for use in a migration."""
     from magnetar.integrations.outbox import create_table, table_sql
     from magnetar.integrations.outbox._database import database_of
 

@@ -13,6 +13,7 @@ from magnetar.client.errors import MagnetarError
 from magnetar.integrations.django._settings import client
 from magnetar.integrations.django._workers import find_workers
 from magnetar.integrations.outbox import Relay, status
+from magnetar.integrations.outbox._trigger import CREATE_TRIGGER
 
 __all__ = ["run_workers"]
 
@@ -36,6 +37,10 @@ def run_workers(*names: str, databases: Sequence[str] = (DEFAULT_DB_ALIAS,), tim
         TimeoutError: Messages remain.
     """
     workers, total = find_workers(names), 0
+    for alias in databases:
+        if connections[alias].vendor == "postgresql":  # Many projects create their test databases without migrations.
+            with connections[alias].cursor() as cursor:
+                cursor.execute(CREATE_TRIGGER)
     for _ in range(ROUNDS_MAX):
         for alias in databases:
             Relay(connections[alias], client).run(wait=False)

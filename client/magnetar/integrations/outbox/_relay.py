@@ -1,7 +1,7 @@
 """The relay, which publishes the committed rows of an outbox and deletes them.
 
-1. It always reads from the start of the table. A position would skip rows, because rows commit out of the order of
-   their ids.
+1. It always reads from the start of the table. A position would skip rows, because simultaneous commits can end
+   out of the order of their ids. `_trigger.py` explains why the ids order all other commits.
 2. It sends each row with the row's idempotency key, and deletes only rows that the cluster has confirmed. After a crash
    between these steps, the broker recognises the repeat.
 3. It takes no lock. Every relay sends a key's rows in order, starting at the first that is not deleted, so the first
@@ -109,7 +109,7 @@ class Relay:
             The number of rows that this call has published.
 
         Raises:
-            DatabaseFailed: The table is missing or cannot be read at the start.
+            DatabaseFailed: The table is missing, needs an upgrade or cannot be read at the start.
             InvalidArgument: The port cannot be opened.
         """
         before = self.published
@@ -171,6 +171,8 @@ class Relay:
         self._paused_until = {topic: until for topic, until in self._paused_until.items() if until > now}
         if sum(size for _, size in self._busy.values()) >= BUSY_BYTES_MAX:
             return {}
+        if not self._has_read:
+            self._table.check_trigger()
         skipped = {*self._busy, *self._paused_until}
         rows = {row.id: row for row in self._table.waiting(skipped)}
         if now >= self._no_retries_until:

@@ -1,5 +1,7 @@
 """The outbox in an application that uses SQLAlchemy. Importing this module needs that package."""
 
+import sys
+from importlib import import_module
 from typing import Any
 
 import sqlalchemy as sa
@@ -7,16 +9,16 @@ from sqlalchemy.exc import UnboundExecutionError
 from sqlalchemy.orm import Session, scoped_session
 
 from magnetar.client.errors import InvalidArgument
-from magnetar.integrations.outbox._row_locks import as_flush, check_internals, lock_changed_rows
 from magnetar.integrations.outbox._rows import TABLE, NewRow
+from magnetar.integrations.outbox._trigger import CREATE_TRIGGER
 
 _INSERT = sa.insert(sa.table(TABLE, *map(sa.column, NewRow._fields)))
 
-check_internals()
-
 
 def declared_table(metadata: sa.MetaData) -> sa.Table:
-    """Declares the columns and the index of `table_sql`, so that Alembic finds no difference between the two."""
+    """Declares what `table_sql` creates, so that Alembic finds no difference between the two."""
+    if "alembic" in sys.modules:  # Alembic imports the models. Other programs need not pay for its import.
+        import_module("magnetar.integrations.outbox._alembic")
     if TABLE in metadata.tables:
         return metadata.tables[TABLE]
     if not sa.event.contains(sa.Table, "column_reflect", _reflect_column):
@@ -40,7 +42,13 @@ def declared_table(metadata: sa.MetaData) -> sa.Table:
         sa.Column("retry_at", time),
         sa.Index(f"{TABLE}_failed", "retry_at", postgresql_where=is_failed, sqlite_where=is_failed),
         schema=sa.BLANK_SCHEMA,  # The outbox's statements name no schema.
+        listeners=[("after_create", _create_trigger)],
     )
+
+
+def _create_trigger(_table: sa.Table, connection: sa.Connection, **_: object) -> None:
+    if connection.dialect.name == "postgresql":
+        connection.execute(sa.text(CREATE_TRIGGER))
 
 
 def _reflect_column(inspector: sa.Inspector, table: sa.Table, column: dict[str, Any]) -> None:
@@ -57,12 +65,14 @@ def insert(connection: Any, row: NewRow) -> None:
     if not isinstance(session, Session):
         connection.execute(_INSERT, row._asdict())
         return
-    lock_changed_rows(session)
-    if not sa.__version__.startswith(("1.", "2.0.")):  # `execute` would do this outside a flush.
-        session._autoflush()
-    with as_flush(session):
+    # By this flag, SQLAlchemy's recipe for read replicas chooses the primary database. It also prevents a flush, which
+    # would fail for an object that is still incomplete.
+    was_flushing, session._flushing = session._flushing, True
+    try:
         bind = _bind_of(session)
         session.execute(_INSERT, row._asdict(), bind_arguments={"bind": bind} if bind is not None else None)
+    finally:
+        session._flushing = was_flushing
 
 
 async def insert_async(connection: Any, row: NewRow) -> None:

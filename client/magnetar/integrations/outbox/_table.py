@@ -10,8 +10,9 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from magnetar.client.errors import InvalidArgument
-from magnetar.integrations.outbox._database import Database, Dialect, database_of
+from magnetar.integrations.outbox._database import Database, DatabaseFailed, Dialect, database_of
 from magnetar.integrations.outbox._rows import TABLE, NewRow, Row
+from magnetar.integrations.outbox._trigger import CREATE_TRIGGER, HAS_TRIGGER
 
 if TYPE_CHECKING:
     import sqlalchemy
@@ -94,7 +95,7 @@ class OutboxStatus:
 
 
 def table_sql(dialect: Dialect) -> list[str]:
-    """Returns the statements that create the outbox table in "postgresql" or "sqlite", for use in a migration."""
+    """Returns the statements that create or upgrade the outbox table in "postgresql" or "sqlite", for a migration."""
     if (sql := _SQL.get(dialect)) is None:
         raise InvalidArgument(f"an outbox needs postgresql or sqlite (dialect=`{dialect}`)")
     table = f"""CREATE TABLE IF NOT EXISTS {TABLE} (
@@ -112,11 +113,12 @@ def table_sql(dialect: Dialect) -> list[str]:
     error text,
     retry_at {sql.time}
 )"""
-    return [table, f"CREATE INDEX IF NOT EXISTS {TABLE}_failed ON {TABLE} (retry_at) WHERE error IS NOT NULL"]
+    index = f"CREATE INDEX IF NOT EXISTS {TABLE}_failed ON {TABLE} (retry_at) WHERE error IS NOT NULL"
+    return [table, index, CREATE_TRIGGER] if dialect == "postgresql" else [table, index]
 
 
 def create_table(database: Any) -> None:
-    """Creates the outbox table unless it exists. See `Relay` for `database`. Raises DatabaseFailed."""
+    """Creates the outbox table, or upgrades it. See `Relay` for `database`. Raises DatabaseFailed."""
     with closing(database_of(database, create=True)) as opened:
         for statement in table_sql(opened.dialect):
             opened.execute(statement)
@@ -146,11 +148,20 @@ class Table:
         self._database = database
         self._sql = _SQL[database.dialect]
 
+    def check_trigger(self) -> None:
+        """Fails if the ids of new rows would not follow the order of their commits."""
+        if self._database.dialect == "postgresql" and not self._database.execute(HAS_TRIGGER):
+            self._database.execute(f"SELECT 1 FROM {TABLE} LIMIT 0")  # A missing table has its own error.
+            raise DatabaseFailed(
+                "the outbox table lacks the trigger that orders its messages: run `magnetar outbox create`, "
+                "`manage.py migrate` with Django, or `alembic revision --autogenerate` and `alembic upgrade head`"
+            )
+
     def waiting(self, skipped_topics: Collection[str]) -> list[Row]:
         """Returns the first rows that are neither failed nor held back.
 
         One statement reads them. Its snapshot has a row only if it has the rows of all transactions that committed
-        before that row was inserted, and those have lower ids.
+        before that row got its id, and those have lower ids.
         """
         held = f"SELECT {self._sql.keys} FROM {TABLE} WHERE {_RETRIED} AND message_key IS NOT NULL"
         # PostgreSQL assumes that half the rows pass a CASE. For plain conditions, outdated statistics would make it
