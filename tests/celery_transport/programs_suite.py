@@ -5,18 +5,22 @@ The programs are installed into environments of their own, together with Magneta
 
 import json
 import os
+import random
 import signal
 import subprocess
 import sys
 import time
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import httpx
 import pytest
 from celery_transport.world import PATIENCE_S, World, until
+from kombu import Connection, Exchange, Queue
+from kombu.common import Broadcast
 from kombu.exceptions import OperationalError
 
+from magnetar.integrations.celery import Refused
 from testing.checkout import ROOT
 from testing.ports import free_port, free_ports
 
@@ -180,7 +184,7 @@ def test_the_steps_for_switching_brokers_run_each_task_once(tmp_path, url, serve
             keys = subprocess.check_output(["redis-cli", "-p", str(redis_port), "--scan"]).split()
             return not any(key == b"unacked" or key.startswith(b"celery") for key in keys)
         counts = json.loads(get(f"{served['gateway']}/v1/topics/{namespace}/celery/subscriptions/celery/backlog"))
-        return counts["backlog"] == counts["scheduled"] == 0
+        return old.backlog() == counts["scheduled"] == 0
 
     urls, pool = {"redis": f"redis://127.0.0.1:{redis_port}", "magnetar": url}, ("prefork", "-c", "2")
     with World(tmp_path, urls.pop(source), task_acks_late=False) as old, World(tmp_path, *urls.values()) as new:
@@ -208,6 +212,70 @@ def test_the_steps_for_switching_brokers_run_each_task_once(tmp_path, url, serve
         new.until_done("switched")
         expected = {"child": "old", "retried": "old", "delayed": "old", "late child": "again", "switched": "new"}
         assert sorted((one.name, one.worker) for one in new.records("done")) == sorted(expected.items())
+
+
+def routed_by(urls, seed):
+    """Lets services bind and delete queues and send messages at random, and returns what each queue then has."""
+    chance, received = random.Random(seed), {}
+    exchanges = [Exchange(f"{kind}{seed}", kind) for kind in ("direct", "topic")]
+    names, keys = [f"queue{seed}-{number}" for number in range(4)], ["a.b", "a.c", "b.c", "a.b.c"]
+    with ExitStack() as stack:
+        sender, *services = (stack.enter_context(Connection(url)) for url in urls)
+        for number in range(60):
+            exchange, index, action = chance.choice(exchanges), chance.randrange(len(names)), chance.random()
+            owner = services[index % len(services)].default_channel
+            if action < 0.25:
+                key = chance.choice(keys if exchange.type == "direct" else [*keys, "a.*", "a.#", "#", "*.c"])
+                Queue(names[index], exchange, key)(owner).declare()
+            elif action < 0.3:
+                Queue(names[index])(owner).delete()
+            else:
+                with suppress(Refused):  # Redis drops a message for which there is no queue.
+                    sender.Producer(exchange=exchange).publish(number, chance.choice(keys), priority=number % 10)
+        for name in names:
+            queue, messages = Queue(name)(sender.default_channel), []
+            count = queue.queue_declare().message_count
+            with sender.Consumer([queue], on_message=messages.append, no_ack=True):
+                while len(messages) < count:
+                    sender.drain_events(timeout=PATIENCE_S)
+            received[name] = sorted(message.payload for message in messages)
+    return received
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_messages_reach_the_same_queues_as_on_redis(url, redis_port, seed):
+    expected = routed_by([f"redis://127.0.0.1:{redis_port}"] * 3, seed)
+    assert sum(map(len, expected.values())) > 10
+    assert routed_by([";".join([url] * count) for count in (1, 2, 3)], seed) == expected  # Each has its own routes.
+
+
+def test_a_worker_follows_priorities_and_the_routes_of_other_services_as_on_redis(tmp_path, url, redis_port):
+    orders = []
+    for index, broker in enumerate([f"redis://127.0.0.1:{redis_port}", url]):
+        (folder := tmp_path / str(index)).mkdir()
+        with (
+            World(folder, broker, has_routes=True, worker_prefetch_multiplier=1) as world,
+            World(folder, [broker] * 2) as other,
+        ):
+            world.start("one", "prefork", "-c", "1")
+            other.send(
+                "work",
+                "routed",
+                exchange=Exchange("media", "topic"),
+                routing_key="news.sport",
+                declare=[Exchange("media", "topic")],
+            )
+            other.send("work", "broadcast", queue=Broadcast("everyone"))
+            world.until_done("routed", "broadcast")
+            world.send("gate", "gate")
+            until(lambda world=world: "gate" in world.counts("start"))
+            for number in range(20):
+                world.send("work", f"{number * 7 % 10} {number}", 0.05, priority=number * 7 % 10)
+            time.sleep(2)  # The worker returns what its waiting pulls have brought in.
+            (folder / "open").touch()
+            until(lambda world=world: len(world.records("done")) == 22)
+            orders.append([one.name for one in world.records("done")[2:]])
+    assert orders[0] == orders[1]
 
 
 def test_airflow_runs_a_dag(tmp_path, url):

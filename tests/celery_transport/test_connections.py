@@ -226,7 +226,7 @@ def test_a_declaration_counts_the_messages_only_for_a_caller_that_gets_the_numbe
     with Connection(url) as connection:
         send(connection, "one")
         connection.Consumer([JOBS])
-        assert paths == []
+        assert not any("backlog" in path for path in paths)
         connection.Consumer([Queue("jobs", on_declared=lambda name, messages, consumers: counts.append(messages))])
         assert counts == [JOBS(connection).queue_declare().message_count] == [1]
 
@@ -361,6 +361,9 @@ def test_the_grants_of_the_manual_suffice_over_tls(tmp_path, pool):
             with Connection(f"magnetars://:{tokens['b']}@{host}/shop/tasks?ssl_ca_certs={ca}") as sender:
                 world.send("work", "secret", connection=sender, producer=sender.Producer())
                 world.app.control.revoke("some id", connection=sender)
+                world.send("work", "unimportant", priority=9, connection=sender, producer=sender.Producer())
+                with pytest.raises(Refused, match="`consume` on `shop/tasks/__routes`"):
+                    sender.Producer().publish("routed", exchange="media", routing_key="news")
                 with pytest.raises(Refused, match="permission"), consuming(sender, Queue("celery")) as receive:
                     receive()
                 with pytest.raises(Refused, match=r"start a worker for it first.*shop/tasks/jobs"):
@@ -368,10 +371,10 @@ def test_the_grants_of_the_manual_suffice_over_tls(tmp_path, pool):
             with pytest.raises(Refused, match="magnetars://"):
                 send(Connection(f"magnetar://{host}/shop/tasks"), "plain")
             if pool:
-                world.until_done("secret")
+                world.until_done("secret", "unimportant")
                 world.stop("one")
                 assert "Traceback" not in world.log("one")
             else:
                 with world.app.connection_for_read() as own, consuming(own, Queue("celery"), no_ack=True) as receive:
-                    assert receive().payload[0] == ["secret"]
+                    assert sorted(receive().payload[0] for _ in range(2)) == [["secret"], ["unimportant"]]
             assert world.backlog() == 0

@@ -19,7 +19,7 @@ NAMES = st.lists(
 @settings(derandomize=True, max_examples=30, deadline=None)
 @given(st.sets(NAMES, min_size=30, max_size=60))
 def test_different_queues_have_different_topics(names):
-    topics = [topic for name in names for topic in Settings((), priority_steps=(0, 5)).topics_of(name)]
+    topics = [Settings(()).topic_of(name, level) for name in names for level in (0, 5)]
     assert len(set(topics)) == len(topics)
     assert all(is_name(topic) and not topic.endswith((".later", ".dead")) for topic in topics)
 

@@ -103,7 +103,7 @@ def test_a_block_stores_each_task_once_in_few_requests(tmp_path, proxy, client, 
             world.send("work", "delayed", countdown=600)
             assert len(sent.unconfirmed) == 102
             proxy.responses_to_lose = 2
-        assert (sent.unconfirmed, proxy.publishes) == ([], 3 + 2)
+        assert (sent.unconfirmed, proxy.publishes) == ([], 3 + 2 + 2)  # Two requests announce the second level.
         assert names_in(client, f"{namespace}/celery") == list(range(100))
         assert names_in(client, f"{namespace}/celery__p5") == ["unimportant"]
         assert world.app.control.purge() == 102

@@ -33,7 +33,7 @@ def test_a_pool_runs_each_task_once_and_obeys_commands(tmp_path, url, pool):
         world.send("work", "broadcast", queue="everyone")
         sent_s = time.time()
         world.send("work", "delayed", countdown=1)
-        with pytest.raises(Refused, match="knows no queue"):
+        with pytest.raises(Refused, match="no queue is bound"):
             world.send("work", "lost", exchange="media", routing_key="weather")
         world.until_done(
             "longer than a lease", "child 0", "child 1", "child 2", "retried", "routed", "broadcast", "delayed"
@@ -132,7 +132,7 @@ def test_the_rpc_backend_is_refused_at_the_call(tmp_path, url):
 
 
 def test_purge_removes_waiting_and_delayed_tasks_of_all_priorities(tmp_path, url):
-    with World(tmp_path, url, {"priority_steps": [0, 5]}) as world:
+    with World(tmp_path, url) as world:
         for options in {}, {"priority": 9}, {"countdown": 600}:
             world.send("work", "purged", **options)
         assert world.backlog() == 2

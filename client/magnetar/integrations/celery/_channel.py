@@ -1,16 +1,19 @@
 """A kombu channel, which maps the operations of AMQP to those of the gateway.
 
-A queue is a topic with the subscription `celery`, or one such topic for each priority level. `_sender.py` publishes,
-`_receiver.py` pulls the messages of queues, and `_broadcasts.py` has those that go to every consumer.
+A queue is a topic with the subscription `celery`, and a further topic for each priority level in use (`_levels.py`).
+`_sender.py` publishes, `_receiver.py` pulls the messages of queues, and `_broadcasts.py` has those that go to every
+consumer. `_route_store.py` keeps the bindings in the cluster.
 
 Declaring a queue creates nothing, because only its bindings show whether it needs a topic. The topic is created before
-the first message is sent or received.
+the queue's binding is stored, or its first message is sent or received.
 """
 
 import os
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import nullcontext
 from functools import partial
+from traceback import walk_stack
 from types import FrameType
 from typing import TYPE_CHECKING, Any, NamedTuple
 from uuid import uuid4
@@ -21,11 +24,12 @@ from kombu.transport.base import StdChannel
 
 from magnetar.integrations.celery._broadcasts import Listener, end_of
 from magnetar.integrations.celery._calls import Call, call_with, current_call
-from magnetar.integrations.celery._errors import GatewayUnavailable, Refused
+from magnetar.integrations.celery._errors import GatewayUnavailable, Refused, unless_forbidden
 from magnetar.integrations.celery._holdings import Lease, Outcome
 from magnetar.integrations.celery._messages import opened
 from magnetar.integrations.celery._receiver import Receiver
-from magnetar.integrations.celery._routes import matches
+from magnetar.integrations.celery._route_table import Binding
+from magnetar.integrations.celery._routes import WORKER_DIRECT, matches
 from magnetar.integrations.celery._session import Audience, Session
 
 if TYPE_CHECKING:
@@ -36,6 +40,9 @@ class _Consumer(NamedTuple):
     callback: Callable[[Any], None]
     no_ack: bool
     listeners: list[Listener]
+    queue: str
+    levels: set[int]
+    """The priority levels that it pulls. There are none if the queue only receives broadcasts."""
 
 
 class Channel(StdChannel):  # type: ignore[misc]
@@ -52,6 +59,7 @@ class Channel(StdChannel):  # type: ignore[misc]
         self._prefetch = 0
         self._consumers: dict[str, _Consumer] = {}
         self._receiver: Receiver | None = None
+        self._announcements_seen = 0
 
     @property
     def connection(self) -> Transport:
@@ -82,8 +90,10 @@ class Channel(StdChannel):  # type: ignore[misc]
             raise Refused(f"this process has not declared the exchange (exchange=`{exchange}`)", 404)
 
     def exchange_delete(self, exchange: str, **_: Any) -> None:
+        is_broadcast = self._routes.is_broadcast(exchange)
         self._routes.types.pop(exchange, None)
-        self._routes.bindings.pop(exchange, None)
+        if not is_broadcast:
+            self._session.store.unbind(lambda binding: binding.exchange == exchange)
 
     def exchange_bind(self, **_: Any) -> None:
         raise Refused("an exchange cannot be bound to another: bind the queues to both")
@@ -103,7 +113,8 @@ class Channel(StdChannel):  # type: ignore[misc]
 
     def queue_bind(self, queue: str, exchange: str = "", routing_key: str = "", **_: Any) -> None:
         if not self._routes.is_broadcast(exchange):
-            self._routes.bindings[exchange].add((queue, routing_key))
+            if exchange and exchange != WORKER_DIRECT:
+                self._bind(Binding(exchange, routing_key or "", queue))
             return
         audiences = self._session.audiences.setdefault(queue, {})
         if exchange not in audiences:
@@ -113,9 +124,28 @@ class Channel(StdChannel):  # type: ignore[misc]
                 audiences[exchange] = Audience(topic, end_of(self._session.gateways, topic), set())
         audiences[exchange].patterns.add("#" if self._routes.types.get(exchange) == "fanout" else routing_key)
 
+    def _bind(self, binding: Binding) -> None:
+        """Stores a binding. Celery binds each queue to an exchange of the same name, which few applications use."""
+        is_implicit, store = binding.exchange == binding.key == binding.queue, self._session.store
+        if (call := current_call()) is not None:
+            # What is not stored now is stored before a message needs it.
+            self._routes.unstored.setdefault(binding.exchange, {})[binding] = self._routes.type_for(binding)
+            if not is_implicit:
+                with call.limited(), unless_forbidden():
+                    self._session.sender.bind(binding)
+            return
+        is_for_consumer = _is_consumer_declaring()
+        if is_for_consumer and not is_implicit and not store.keep():
+            raise store.refusal("admin")  # The binding would be lost with the default retention.
+        with unless_forbidden() if is_implicit else nullcontext():
+            self._session.sender.bind(binding)
+        if not is_for_consumer:  # A consumer waits once for all its queues, before it consumes.
+            store.settle()
+
     def queue_unbind(self, queue: str, exchange: str = "", routing_key: str = "", **_: Any) -> None:
-        self._routes.bindings[exchange].discard((queue, routing_key))
-        if (audience := self._session.audiences.get(queue, {}).get(exchange)) is not None:
+        if not self._routes.is_broadcast(exchange):
+            self._session.store.unbind(Binding(exchange, routing_key or "", queue).__eq__)
+        elif (audience := self._session.audiences.get(queue, {}).get(exchange)) is not None:
             audience.patterns.discard("#" if self._routes.types.get(exchange) == "fanout" else routing_key)
 
     def queue_purge(self, queue: str, **_: Any) -> int:
@@ -123,18 +153,18 @@ class Channel(StdChannel):  # type: ignore[misc]
         return sum(one["backlog"] + one["scheduled"] for one in purged)
 
     def queue_delete(self, queue: str, if_empty: bool = False, **_: Any) -> int:
-        """Purges the queue and forgets its bindings. Its topics stay."""
+        """Removes the queue's bindings and purges it. Its topics stay."""
         has_topics = self._has_topics(queue)
         if has_topics and if_empty:
             counts = self._on_topics(queue, self._session.gateways.get, "backlog")
             if any(one["backlog"] or one["scheduled"] for one in counts):
                 return 0
+        if has_topics:
+            self._session.store.unbind(lambda binding: binding.queue == queue)
         purged = self.queue_purge(queue) if has_topics and not if_empty else 0
         self._session.audiences.pop(queue, None)
         self._session.transient.discard(queue)
         self._routes.queues.discard(queue)
-        for bindings in list(self._routes.bindings.values()):
-            bindings.difference_update([binding for binding in list(bindings) if binding[0] == queue])
         self._client.declared_entities.discard(hash(Queue(queue)))
         return purged
 
@@ -150,8 +180,11 @@ class Channel(StdChannel):  # type: ignore[misc]
 
     def _on_topics(self, queue: str, send: Callable[[str], Any], operation: str, **query: object) -> list[Any]:
         """Returns the response for each existing topic of the queue."""
-        responses = []
-        for topic in self._session.settings.topics_of(queue):
+        responses, settings = [], self._session.settings
+        levels = set(settings.levels)
+        with unless_forbidden():
+            levels |= self._session.store.table().levels_of(queue)  # A sender may have other steps.
+        for topic in (settings.topic_of(queue, level) for level in sorted(levels)):
             try:
                 responses.append(send(self._session.gateways.queue_path(topic, operation, **query)))
             except Refused as error:
@@ -191,14 +224,19 @@ class Channel(StdChannel):  # type: ignore[misc]
         self, queue: str, no_ack: bool, callback: Callable[[Any], None], consumer_tag: str, **_: Any
     ) -> str:
         session, tag = self._session, consumer_tag or uuid4().hex
-        topics = self._topics_to_pull(queue) if self._has_topics(queue) else []
         if not all(map(self._routes.is_for_celery, session.audiences.get(queue) or [""])):
             session.load_revocations()
+        if (has_topics := self._has_topics(queue)) and session.revocations is None:
+            session.levels.follow()
+        levels = session.levels.to_pull(queue) if has_topics else []
+        topics = {level: self._created_topic(queue, level) for level in levels}
+        session.store.settle()
         listeners = [
             Listener(session.settings, one.topic, one.position, partial(_selected, one), session.waker.wake)
             for one in session.audiences.get(queue, {}).values()
         ]
-        self._consumers[tag] = _Consumer(callback, no_ack, listeners)
+        self._consumers[tag] = _Consumer(callback, no_ack, listeners, queue, set(levels))
+        self._announcements_seen = 0
         if topics:
             self._started_receiver().consume(tag, topics)
         return tag
@@ -213,7 +251,7 @@ class Channel(StdChannel):  # type: ignore[misc]
     def basic_get(self, queue: str, no_ack: bool = False, **_: Any) -> Any:
         if queue in self._session.audiences:
             raise Refused(f"a queue of a fanout exchange cannot be polled: use a consumer (queue=`{queue}`)")
-        lease = self._started_receiver().get(self._topics_to_pull(queue))
+        lease = self._started_receiver().get(self._topics_to_poll(queue))
         return None if lease is None else self._leased_message(lease, no_ack)
 
     def basic_ack(self, delivery_tag: str, multiple: bool = False) -> None:
@@ -230,6 +268,8 @@ class Channel(StdChannel):  # type: ignore[misc]
 
     def next_delivery(self) -> Callable[[], None] | None:
         """Returns a call that passes a received message to its consumer, or None if no message is ready."""
+        if len(self._session.levels.announced) != self._announcements_seen:
+            self._pull_announced_levels()
         for consumer in self._consumers.values():
             for listener in consumer.listeners:
                 if listener.buffer:
@@ -241,8 +281,25 @@ class Channel(StdChannel):  # type: ignore[misc]
         consumer = self._consumers[lease.source.consumer]
         return partial(_deliver, consumer, lease, self._leased_message(lease, consumer.no_ack))
 
-    def _topics_to_pull(self, queue: str) -> list[str]:
-        return list(map(self._session.sender.create_queue, self._session.settings.topics_of(queue)))
+    def _pull_announced_levels(self) -> None:
+        """Sends no request, which could fail. A pull creates its queue."""
+        announced = self._session.levels.announced.copy()
+        self._announcements_seen = len(announced)
+        for tag, consumer in self._consumers.items():
+            added = {level for queue, level in announced if queue == consumer.queue} - consumer.levels
+            if added and consumer.levels:
+                consumer.levels.update(added)
+                topics = {level: self._session.settings.topic_of(consumer.queue, level) for level in added}
+                self._started_receiver().consume(tag, topics)
+
+    def _topics_to_poll(self, queue: str) -> Iterator[str]:
+        """Yields the most urgent topic first. While a pull finds it empty, the process's copy of the table expires."""
+        self._session.levels.to_pull(queue)
+        yield self._created_topic(queue, 0)
+        yield from (self._created_topic(queue, level) for level in self._session.levels.to_pull(queue)[1:])
+
+    def _created_topic(self, queue: str, level: int) -> str:
+        return self._session.sender.create_queue(self._session.settings.topic_of(queue, level))
 
     def _started_receiver(self) -> Receiver:
         if self._receiver is None:
@@ -268,6 +325,10 @@ def _discards_count(caller: FrameType) -> bool:
     if (outer := caller.f_back) is None or outer.f_code.co_qualname != "Queue._create_queue":
         return False
     return outer.f_globals.get("__name__") == "kombu.entity" and not outer.f_locals["self"].on_declared
+
+
+def _is_consumer_declaring() -> bool:
+    return any(frame.f_code.co_qualname == "Consumer.declare" for frame, _ in walk_stack(sys._getframe()))
 
 
 def _deliver(consumer: _Consumer, lease: Lease, message: Any) -> None:

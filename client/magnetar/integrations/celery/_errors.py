@@ -1,6 +1,7 @@
 """The errors of the transport."""
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 
 from kombu.exceptions import ChannelError
 
@@ -24,3 +25,13 @@ class Refused(ChannelError):  # type: ignore[misc]
 
     def __reduce__(self) -> tuple[object, ...]:
         return type(self), (str(self), self.status)
+
+
+@contextmanager
+def unless_forbidden() -> Iterator[None]:
+    """Ends the block without an error if the token lacks a permission."""
+    try:
+        yield
+    except Refused as error:
+        if error.status != 403:
+            raise

@@ -17,7 +17,7 @@ from time import monotonic, time
 from typing import Any, NamedTuple
 from urllib.parse import urlencode
 
-from magnetar.integrations.celery._errors import GatewayUnavailable, Refused
+from magnetar.integrations.celery._errors import GatewayUnavailable, Refused, unless_forbidden
 from magnetar.integrations.celery._settings import SUBSCRIPTION, Settings
 from magnetar.rpc.trust import trusting
 
@@ -82,14 +82,22 @@ class Gateways:
         headers = {"content-type": "application/jsonl"}
         self.send(Request("POST", path, b"\n".join(lines), headers, timeout_s))
 
-    def create(self, topic: str, **policy: object) -> None:
-        """Creates a topic. A caller that may not set the policy leaves that to the workers."""
-        try:
+    def create(self, topic: str, **policy: object) -> bool:
+        """Creates a topic. Returns False if the caller may not set the policy, and leaves that to the workers."""
+        with unless_forbidden():
             self.post(self.path(topic, "create", **policy))
+            return True
+        self.post(self.path(topic, "create"))
+        return False
+
+    def backlog(self, topic: str) -> Any:
+        """Returns the numbers of a queue's messages, or None if its topic or subscription does not exist."""
+        try:
+            return self.get(self.queue_path(topic, "backlog"))
         except Refused as error:
-            if error.status != 403:
+            if error.status != 404:
                 raise
-            self.post(self.path(topic, "create"))
+            return None
 
     def follow(self, topic: str, position: str) -> Iterator[tuple[str, Any]]:
         """Yields each message after a position, with the position after it. It ends only with an error."""

@@ -9,7 +9,7 @@ import logging
 import os
 import random
 import threading
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from time import monotonic, sleep
 from typing import Any
 from uuid import uuid4
@@ -69,9 +69,10 @@ class Receiver:
 
     # --- calls from the channel ---
 
-    def consume(self, consumer: str, topics: Sequence[str]) -> None:
+    def consume(self, consumer: str, topics: Mapping[int, str]) -> None:
+        """Adds the topics of priority levels to those that a consumer pulls."""
         with self._lock:
-            for level, topic in enumerate(topics):
+            for level, topic in topics.items():
                 source, gateways = Source(consumer, topic, level), Gateways(self._settings)
                 self._holdings.sources.append(source)
                 thread = threading.Thread(target=self._pull, args=(source, gateways), name=f"pull {topic}", daemon=True)
@@ -103,7 +104,7 @@ class Receiver:
                 self._may_pull.notify_all()
             return lease
 
-    def get(self, topics: Sequence[str]) -> Lease | None:
+    def get(self, topics: Iterable[str]) -> Lease | None:
         """Pulls and takes one message, regardless of the prefetch count."""
         for topic in topics:
             source = Source("", topic, asked_s=monotonic())

@@ -5,13 +5,16 @@ topic, which workers follow. Just before the worker gets a revoked task, the tas
 Celery then discards the task and reports that as usual.
 
 A worker starts with the revocations that can apply to new tasks. It reads older ones only when it pulls an older task.
+
+The topic also carries the announcements of priority levels, which `_levels.py` explains.
 """
 
 import json
 import logging
+import re
 import threading
 from collections import OrderedDict
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import UTC, datetime
 from math import inf
 from time import time
@@ -37,7 +40,16 @@ A revoked stamp applies only to earlier tasks. Celery applies it to later ones u
 RECENT_S = 600
 """The age of the tasks for which a worker has the revocations when it starts. Broadcast tasks are never older."""
 
+_ANNOUNCEMENT = re.compile(r"level (\d+) (.*)", re.DOTALL)
+
+OnLevel = Callable[[str, int], None]
+
 log = logging.getLogger("magnetar.celery")
+
+
+def announcement(queue: str, levels: Iterable[int]) -> bytes:
+    """Returns the envelope that makes the running workers of a queue pull these levels."""
+    return json.dumps({"payload": json.dumps([f"level {level} {queue}" for level in levels])}).encode()
 
 
 def revocation_in(command: Mapping[str, Any]) -> bytes | None:
@@ -69,8 +81,9 @@ def _listed(value: Any) -> list[Any]:
 class Revocations:
     """The revocations that a worker knows. Creating it reads the recent ones."""
 
-    def __init__(self, settings: Settings, gateways: Gateways) -> None:
+    def __init__(self, settings: Settings, gateways: Gateways, on_level: OnLevel) -> None:
         self._settings = settings
+        self._on_level = on_level
         self._reading = threading.Lock()
         self._is_closed = False
         # A worker must be allowed to set the retention, without which revocations would be lost after 7 days.
@@ -85,7 +98,7 @@ class Revocations:
                 error.status,
             ) from error
         self._started_s = time()
-        self._period = _Period(settings, gateways, self._started_s - RECENT_S - LATER_TASKS_S)
+        self._period = _Period(settings, gateways, self._started_s - RECENT_S - LATER_TASKS_S, on_level)
 
     def cover(self, gateways: Gateways, sent_s: float) -> None:
         """Returns when the worker knows the revocations for tasks that were sent at this time or later.
@@ -98,7 +111,7 @@ class Revocations:
         with self._reading:
             if (earlier := self._period).lacks(needed_s):
                 doubled_s = max(0.0, 2 * earlier.since_s - self._started_s)
-                self._period = _Period(self._settings, gateways, min(needed_s, doubled_s))
+                self._period = _Period(self._settings, gateways, min(needed_s, doubled_s), self._on_level)
                 earlier.follower.stop()
                 if self._is_closed:
                     self.close()
@@ -123,8 +136,9 @@ class Revocations:
 class _Period:
     """The revocations since a time. Creating it reads those that are stored, and it then follows the topic."""
 
-    def __init__(self, settings: Settings, gateways: Gateways, since_s: float) -> None:
+    def __init__(self, settings: Settings, gateways: Gateways, since_s: float, on_level: OnLevel) -> None:
         self.since_s = since_s
+        self._on_level = on_level
         self.revoked_s: OrderedDict[str, float] = OrderedDict()
         self._has_forgotten = False
         start = datetime.fromtimestamp(int(since_s), UTC).isoformat() if since_s else "earliest"
@@ -147,6 +161,9 @@ class _Period:
             log.warning("a message is not a revocation, and is ignored (topic=`%s` id=`%s`)", TOPIC, message["id"])
             return
         for key in keys:
+            if announced := _ANNOUNCEMENT.fullmatch(key):
+                self._on_level(announced[2], int(announced[1]))
+                continue
             self.revoked_s[key] = revoked_s
             self.revoked_s.move_to_end(key)
         while len(self.revoked_s) > REMEMBERED_MAX:

@@ -1,26 +1,36 @@
-"""Exchanges and bindings, which only the sending process knows. The broker stores none."""
+"""The exchanges and bindings that this process knows, and the rules by which they match a routing key."""
 
 import re
 import sys
-from collections import defaultdict
+from collections.abc import Callable, Mapping
 from functools import lru_cache
 from typing import Any
 
 from magnetar.integrations.celery._errors import Refused
+from magnetar.integrations.celery._route_table import Binding, RouteTable
 from magnetar.integrations.celery._settings import Settings, settings_of
 
 EXCHANGE_TYPES = frozenset({"direct", "topic", "fanout"})
+WORKER_DIRECT = "C.dq2"
+"""The exchange of Celery's `worker_direct`. Its bindings are not stored, because each worker name would add one."""
 
 
 class Routes:
-    """What this process has declared or configured for one namespace. Threads share it without a lock."""
+    """What this process has declared, configured or read for one namespace. Threads share it without a lock.
+
+    Attributes:
+        table: The copy that `_route_store.py` has read last.
+        unstored: For each exchange, the bindings that senders have declared and not stored yet.
+        existence: For each bound queue, whether it exists, and until when that is assumed.
+    """
 
     def __init__(self) -> None:
         self.queues: set[str] = set()
         self.types: dict[str, str] = {}
-        self.bindings: dict[str, set[tuple[str, str]]] = defaultdict(set)
-        """The pairs of a queue and a routing key of each exchange that is not broadcast."""
         self.event_exchanges = {"celeryev"}
+        self.table = RouteTable()
+        self.unstored: dict[str, dict[Binding, str]] = {}
+        self.existence: dict[str, tuple[bool, float]] = {}
 
     def declare(self, exchange: str, kind: str) -> None:
         if kind not in EXCHANGE_TYPES:
@@ -34,29 +44,34 @@ class Routes:
         """Returns whether the exchange carries commands, replies or events."""
         return exchange in self.event_exchanges or exchange.endswith(".pidbox")
 
-    def learn(self, app: Any, exchange: str) -> None:
-        """Adds the app's `task_queues` that use an exchange. A sender declares at most the queue that it names."""
-        for queue in list(app.amqp.queues.values()):
+    def type_for(self, binding: Binding) -> str:
+        """Returns the type of the binding's exchange, which another process may have declared."""
+        stored = self.table.bindings.get(binding.exchange, {})
+        return self.types.get(binding.exchange) or next(iter(stored.values()), "direct")
+
+    def learn(self, apps: list[Any], exchange: str) -> dict[Binding, str]:
+        """Declares an exchange as the apps' `task_queues` do, and returns their bindings to it."""
+        bindings = {}
+        for queue in [queue for app in apps for queue in list(app.amqp.queues.values())]:
             for bound in queue.bindings or [queue]:
                 if bound.exchange is not None and bound.exchange.name == exchange:
                     self.declare(exchange, bound.exchange.type)
-                    if not self.is_broadcast(exchange):
-                        self.bindings[exchange].add((queue.name, bound.routing_key or ""))
+                    bindings[Binding(exchange, bound.routing_key or "", queue.name)] = bound.exchange.type
+        return bindings
 
-    def queues_for(self, exchange: str, routing_key: str) -> list[str]:
-        """Raises Refused if there are none, because another process may have declared a binding."""
-        is_topic = self.types.get(exchange) == "topic"
-        queues = {
-            queue
-            for queue, key in list(self.bindings[exchange])
-            if (matches(key, routing_key) if is_topic else key == routing_key)
-        }
-        if not queues:
-            raise Refused(
-                "this process knows no queue for the route, and Magnetar stores no bindings: add the queue to the "
-                f"sender's task_queues (exchange=`{exchange}` routing_key=`{routing_key}`)"
-            )
-        return sorted(queues)
+    def forget(self, is_selected: Callable[[Binding], bool]) -> None:
+        for bindings in list(self.unstored.values()):
+            for binding in filter(is_selected, list(bindings)):
+                bindings.pop(binding, None)
+
+
+def matching(bindings: Mapping[Binding, str], routing_key: str) -> list[Binding]:
+    """Returns the bindings that receive a message. Each is given with the type of its exchange."""
+    return [
+        binding
+        for binding, kind in list(bindings.items())
+        if (matches(binding.key, routing_key) if kind == "topic" else binding.key == routing_key)
+    ]
 
 
 _routes: dict[object, Routes] = {}

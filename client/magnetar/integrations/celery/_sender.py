@@ -1,6 +1,5 @@
 """Publishes the messages of one connection."""
 
-import logging
 import os
 from collections.abc import Mapping
 from functools import cache
@@ -10,17 +9,18 @@ from typing import Any, NamedTuple
 from magnetar.integrations.celery._batch import Outgoing, add_to_batch
 from magnetar.integrations.celery._broadcasts import TTL_S, EventSender
 from magnetar.integrations.celery._calls import CALL, Call
-from magnetar.integrations.celery._errors import Refused
+from magnetar.integrations.celery._errors import Refused, unless_forbidden
 from magnetar.integrations.celery._gateways import Gateways
+from magnetar.integrations.celery._levels import Levels
 from magnetar.integrations.celery._messages import delay_of, envelope
 from magnetar.integrations.celery._revocations import RETENTION_S, TOPIC, revocation_in
-from magnetar.integrations.celery._routes import Routes
-from magnetar.integrations.celery._settings import Settings, exchange_topic
+from magnetar.integrations.celery._route_store import FRESH_S, RouteStore
+from magnetar.integrations.celery._route_table import Binding
+from magnetar.integrations.celery._routes import WORKER_DIRECT, Routes, matching
+from magnetar.integrations.celery._settings import exchange_topic
 
 ATTEMPT = "magnetar attempt"
 """The key of the `_Attempt` in the properties of a message that has not been confirmed."""
-
-log = logging.getLogger("magnetar.celery")
 
 
 class _Attempt(NamedTuple):
@@ -37,15 +37,16 @@ class _Attempt(NamedTuple):
 class Sender:
     """Finds the topics for each message. `apps` are the Celery apps whose queues count as declared."""
 
-    def __init__(self, settings: Settings, gateways: Gateways, routes: Routes, apps: list[Any]) -> None:
-        self._settings = settings
+    def __init__(self, gateways: Gateways, routes: Routes, store: RouteStore, levels: Levels, apps: list[Any]) -> None:
+        self._settings = gateways.settings
         self._gateways = gateways
         self._routes = routes
+        self._route_store = store
+        self._levels = levels
         self._apps = apps
-        self._topics_of = cache(settings.topics_of)
+        self._topic_of = cache(self._settings.topic_of)
         self._created: set[str] = set()
         self._events: dict[str, EventSender] = {}
-        self._has_warned = False
 
     def publish(self, message: Mapping[str, Any], exchange: str, routing_key: str, call: Call) -> None:
         """Returns when the message is durable, unless it is an event or the caller is in a `batch`."""
@@ -103,15 +104,39 @@ class Sender:
             self._created.add(topic)
         return topic
 
+    def bind(self, binding: Binding) -> None:
+        """Stores a binding. The queue is created first, because senders skip a queue that does not exist."""
+        self.create_queue(self._topic_of(binding.queue))
+        self._route_store.table()
+        self._route_store.bind(binding, self._routes.type_for(binding))
+        self._routes.existence.pop(binding.queue, None)
+        self._routes.unstored.get(binding.exchange, {}).pop(binding, None)
+
     def _topics_for(self, exchange: str, routing_key: str, priority: int) -> list[str]:
-        if exchange and not self._routes.is_broadcast(exchange):
-            for app in self._apps:
-                self._routes.learn(app, exchange)
-        if exchange and self._routes.is_broadcast(exchange):
+        if not exchange or exchange == WORKER_DIRECT:
+            return [self._topic_for(f"{routing_key}.dq2" if exchange else routing_key, priority, creates=True)]
+        configured = {} if self._routes.is_broadcast(exchange) else self._routes.learn(self._apps, exchange)
+        if self._routes.is_broadcast(exchange):
             return [self.create_exchange(exchange)]
-        if priority and len(self._settings.priority_steps) == 1 and not self._has_warned:
-            self._has_warned = True
-            log.warning("priorities have no effect: give senders and workers the transport option priority_steps")
-        level = self._settings.level_of(int(priority))
-        queues = self._routes.queues_for(exchange, routing_key) if exchange else [routing_key]
-        return [self.create_queue(self._topics_of(queue)[level]) for queue in queues]
+        for binding in matching(self._routes.unstored.get(exchange, {}), routing_key):
+            self.bind(binding)
+        own = {binding.queue for binding in matching(configured, routing_key)}
+        for age_s_max in FRESH_S, 0:
+            stored = matching(self._route_store.table(age_s_max).bindings.get(exchange, {}), routing_key)
+            if queues := own.union(self._route_store.existing({binding.queue for binding in stored} - own)):
+                return [self._topic_for(queue, priority, creates=queue in own) for queue in sorted(queues)]
+        raise Refused(
+            "no queue is bound to the route: start a worker for its queue, or add the queue to the sender's "
+            f"task_queues (exchange=`{exchange}` routing_key=`{routing_key}`)"
+        )
+
+    def _topic_for(self, queue: str, priority: int, *, creates: bool) -> str:
+        level = self._levels.to_send(queue, int(priority)) if priority else 0
+        if creates:
+            self.create_queue(self._topic_of(queue))
+        topic = self._topic_of(queue, level)
+        if level and topic not in self._created:
+            with unless_forbidden():  # The workers then create the subscription when they get the announcement.
+                self.create_queue(topic)
+            self._created.add(topic)
+        return topic

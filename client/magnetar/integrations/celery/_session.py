@@ -11,8 +11,10 @@ from typing import Any
 from magnetar.integrations.celery._calls import Call, current_call
 from magnetar.integrations.celery._errors import Refused
 from magnetar.integrations.celery._gateways import Gateways, Request
+from magnetar.integrations.celery._levels import Levels
 from magnetar.integrations.celery._messages import sent_time_of
 from magnetar.integrations.celery._revocations import Revocations
+from magnetar.integrations.celery._route_store import RouteStore
 from magnetar.integrations.celery._routes import apps_of, routes_of
 from magnetar.integrations.celery._sender import Sender
 from magnetar.integrations.celery._settings import Settings
@@ -75,7 +77,9 @@ class Session:
             self.routes.event_exchanges.add(app.conf.event_exchange)
         self.gateways = Gateways(settings)
         self._probe(current_call())
-        self.sender = Sender(settings, self.gateways, self.routes, self._apps)
+        self.store = RouteStore(self.gateways, self.routes)
+        self.levels = Levels(self.gateways, self.routes, self.store, lambda: self.waker.wake())
+        self.sender = Sender(self.gateways, self.routes, self.store, self.levels, self._apps)
         self.audiences: dict[str, dict[str, Audience]] = {}
         self.transient: set[str] = set()
         self.revocations: Revocations | None = None
@@ -99,7 +103,7 @@ class Session:
 
     def load_revocations(self) -> None:
         if self.revocations is None and self._apps:
-            self.revocations = Revocations(self.settings, self.gateways)
+            self.revocations = Revocations(self.settings, self.gateways, self.levels.add)
 
     def prepare_for(self, gateways: Gateways, messages: Sequence[Mapping[str, Any]]) -> None:
         """Reads the revocations that can apply to pulled messages. Raises the errors of a request."""
@@ -109,6 +113,7 @@ class Session:
     def close(self) -> None:
         if self.revocations is not None and self.pid == os.getpid():
             self.revocations.close()
+        self.levels.close()
         for waker in self._wakers.values():
             waker.close()
         self.gateways.close()

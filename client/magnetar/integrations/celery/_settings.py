@@ -20,6 +20,8 @@ SCHEMES = ("magnetar", "magnetars")
 PORT = 7630
 SUBSCRIPTION = "celery"
 PRIORITY_LEVELS_MAX = 10
+PRIORITY_STEPS = (0, 3, 6, 9)
+"""The default of the transport for Redis."""
 
 _NAMESPACE = re.compile(r"\w[\w.-]*/\w[\w.-]*", re.ASCII)
 _ESCAPED = re.compile(r"[^\w.-]|^[.-]|_(?=_)|\.(?=(later|dead)\Z)", re.ASCII)
@@ -33,7 +35,8 @@ class Settings:
     Attributes:
         gateways: The host and port of each gateway.
         publish_timeout_s: How long each request of a sender may take.
-        priority_steps: The lowest priority number of each level. Level 0 is the most urgent.
+        priority_steps: The lowest priority number of each level. The first level is the most urgent.
+        has_own_steps: Whether the application has set the steps. Its workers then pull all levels from the start.
     """
 
     gateways: tuple[tuple[str, int], ...]
@@ -46,14 +49,19 @@ class Settings:
     publish_timeout_s: float = inf
     lease_s: float = 60.0
     deliveries_max: int = 10
-    priority_steps: tuple[int, ...] = (0,)
+    priority_steps: tuple[int, ...] = PRIORITY_STEPS
+    has_own_steps: bool = False
 
-    def topics_of(self, queue: str) -> list[str]:
-        """Returns the topic of each priority level of a queue."""
-        return [escaped(queue) + (f"__p{step}" if level else "") for level, step in enumerate(self.priority_steps)]
+    @property
+    def levels(self) -> tuple[int, ...]:
+        """The first priority of each level, which identifies it. The most urgent level is always 0."""
+        return 0, *self.priority_steps[1:]
 
     def level_of(self, priority: int) -> int:
-        return max(0, bisect_right(self.priority_steps, priority) - 1)
+        return self.levels[max(0, bisect_right(self.priority_steps, priority) - 1)]
+
+    def topic_of(self, queue: str, level: int = 0) -> str:
+        return escaped(queue) + (f"__p{level}" if level else "")
 
 
 def escaped(name: str) -> str:
@@ -89,7 +97,8 @@ def settings_of(connection: Any) -> Settings:
         publish_timeout_s=_socket_timeout_s(options),
         lease_s=_number(options, "lease_timeout", 60, 2, 86_400),
         deliveries_max=int(_number(options, "max_deliveries", 10, 1, 1000)),
-        priority_steps=_steps(options.get("priority_steps", [0])),
+        priority_steps=_steps(options.get("priority_steps", PRIORITY_STEPS)),
+        has_own_steps="priority_steps" in options,
     )
     is_local = all(_is_loopback(host) for host, _ in settings.gateways)
     if (settings.token or settings.token_file) and not settings.is_secure and not is_local:
@@ -132,8 +141,8 @@ def _socket_timeout_s(options: Mapping[str, Any]) -> float:
 
 def _steps(given: Any) -> tuple[int, ...]:
     steps = list(given) if isinstance(given, list | tuple | range) else []
-    if not 0 < len(steps) <= PRIORITY_LEVELS_MAX or not all(isinstance(step, int) for step in steps):
-        raise Refused(f"the transport option priority_steps must have 1 to {PRIORITY_LEVELS_MAX} integers")
+    if not 0 < len(steps) <= PRIORITY_LEVELS_MAX or not all(isinstance(step, int) and step >= 0 for step in steps):
+        raise Refused(f"the transport option priority_steps must have 1 to {PRIORITY_LEVELS_MAX} integers from 0")
     return tuple(sorted(set(steps)))
 
 
