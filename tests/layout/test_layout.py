@@ -146,6 +146,12 @@ def test_channels_are_opened_in_one_place() -> None:
     assert opening == [ROOT / "proto/magnetar/rpc/channel.py"]
 
 
+def test_only_the_state_of_a_pipeline_knows_how_positions_and_windows_are_stored() -> None:
+    keys = re.compile(r"\b(POSITIONS|WINDOWS)\b|[\"'](position|windows)/")
+    paths = [path for path in sources() if "pipelines" in path.parts]
+    assert {path.parent.name for path in paths if keys.search(path.read_text())} == {"_state"}
+
+
 def test_no_module_is_named_for_nothing() -> None:
     for path in sources():
         assert path.stem not in FORBIDDEN_MODULES, path

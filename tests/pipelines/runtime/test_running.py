@@ -47,6 +47,7 @@ from magnetar.pipelines._state import checkpoint as commit
 from magnetar.pipelines._state import store as state
 from magnetar.pipelines._state.changelog import RUN, PipelineLog, StateReplay, state_topic
 from magnetar.pipelines._state.checkpoint import BEGIN, COMMIT, StateRow, encode
+from magnetar.pipelines._state.progress import Progress, positions_in
 from magnetar.pipelines._state.result_columns import ResultColumns
 from magnetar.pipelines._tools import admin
 from magnetar.pipelines._tools.admin import delete_pipeline, describe_pipeline, reset_pipeline
@@ -635,9 +636,7 @@ def test_positions_go_a_week_after_their_shards():
     running.forget_retired(1000.0)
     running.layout({topic: dict.fromkeys((1, 2), ReceivedShard((), at_end=False, finished=False))})
     running.forget_retired(1000.0 + steps.RETIRED_S)
-    assert {shard: json.loads(row.value) for shard, row in stored.rows(f"position/{topic}").items()} == {
-        "1": {"next": 5}, "2": {"next": 5},
-    }  # fmt: skip
+    assert positions_in(stored, topic) == {1: Progress(5), 2: Progress(5)}
 
 
 def test_what_is_done_in_a_shard_is_known_at_once_after_very_many_splits_and_merges():

@@ -57,12 +57,14 @@ class StreamTime:
             is the stream that is divided into windows.
         versions: Whether the input is the history of a table, of which a window sees all rows before its end.
         is_stored: Whether the step keeps the rows in the state, so that a restart need not read them again.
+        is_mixed: Whether earlier steps write the input, so that its order does not show whether a row is late.
     """
 
     late_us: int = LATE_US
     within_us: int | None = None
     versions: bool = False
     is_stored: bool = False
+    is_mixed: bool = False
 
     @property
     def is_windowed(self) -> bool:

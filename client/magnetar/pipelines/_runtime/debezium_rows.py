@@ -19,8 +19,9 @@ from magnetar.pipelines._model.json_values import DELETIONS, object_of
 from magnetar.pipelines._model.steps import EachStep, SqlStep
 from magnetar.pipelines._runtime.debezium_history import NOTICE, Position, follow, is_heartbeat, unsent_columns
 from magnetar.pipelines._state.checkpoint import StateRow
+from magnetar.pipelines._state.progress import positions_in
 from magnetar.pipelines._state.result_columns import ResultColumns
-from magnetar.pipelines._state.store import DEBEZIUM_COLUMNS, POSITIONS, PipelineState
+from magnetar.pipelines._state.store import DEBEZIUM_COLUMNS, PipelineState
 from magnetar.pipelines.pipeline import Pipeline
 
 _HEADER = "__debezium.context.connectorName"
@@ -249,9 +250,9 @@ def last_heartbeat_us(state: PipelineState, topic: str) -> int | None:
     if (stored := known.get(f"{topic} heartbeat")) is not None:
         return int(stored.value)
     # Earlier releases recorded only the token of a heartbeat, so the last message stands in for it.
-    for shard, row in state.rows(POSITIONS + topic).items():
+    for shard, progress in positions_in(state, topic).items():
         if (position := known.get(f"{topic} {shard}")) is not None and Position(*json.loads(position.value)).token:
-            return int(json.loads(row.value).get("time", 0)) or None
+            return progress.time or None
     return None
 
 

@@ -6,8 +6,7 @@ Each row is processed exactly once because the new positions, the state changes 
 Results are published after the commit, with sequence numbers, and a topic accepts each number only once. After a crash,
 the next instance reads from the committed positions and republishes the results that may not have arrived.
 
-A query sees every table row that was confirmed before its stream row was published. After receiving stream rows, the
-instance fetches the end offsets of the tables and reads the tables up to them. Only then does it run the queries.
+For the order in which steps get their rows, see `chains/catching_up.py`.
 """
 
 import asyncio
@@ -21,13 +20,15 @@ from typing import TypeVar
 
 from magnetar.client import EARLIEST, Client, MagnetarError, Message, RetriableError
 from magnetar.client._tooling.consumers import core_of
-from magnetar.pipelines._model.functions import StepFailed
+from magnetar.pipelines._model.functions import InputRow, StepFailed
+from magnetar.pipelines._model.steps import SqlStep
+from magnetar.pipelines._runtime.chains.catching_up import CatchUp
+from magnetar.pipelines._runtime.chains.own_topics import skip_former_results
 from magnetar.pipelines._runtime.compacted_topics import InputKinds, compacted, create_targets
 from magnetar.pipelines._runtime.edits.edit import Edit
 from magnetar.pipelines._runtime.edits.stored_input import StoredInput
 from magnetar.pipelines._runtime.missing_topics import find_missing_topics
 from magnetar.pipelines._runtime.outage_monitor import OutageMonitor
-from magnetar.pipelines._runtime.own_topics import skip_former_results
 from magnetar.pipelines._runtime.publishing import Publishing
 from magnetar.pipelines._runtime.recovery.replaced_topics import ReplacedTopics
 from magnetar.pipelines._runtime.recovery.skipped_rows import SKIPPED, SkippedRows
@@ -40,7 +41,6 @@ from magnetar.pipelines._runtime.removed_steps import (
 )
 from magnetar.pipelines._runtime.replaced_rows import ReplacedRows, RowWasReplaced, only_newest_matters
 from magnetar.pipelines._runtime.restores import date_positions, skip_used_numbers
-from magnetar.pipelines._runtime.rows import by_batch
 from magnetar.pipelines._runtime.run_state import Role, RunOptions, RunStatistics
 from magnetar.pipelines._runtime.sources import PipelineSources
 from magnetar.pipelines._runtime.stale_inputs import StaleInputs
@@ -128,6 +128,7 @@ class PipelineInstance:
         self._steps: StepsOfRun
         self._sources: PipelineSources
         self._skipped: SkippedRows
+        self._catch_up: CatchUp
         self._committed_at = self._acked_at = self._trimmed_at = self._was_active_at = time.monotonic()
         self._advanced_at = self._forgot_at = -math.inf
 
@@ -204,9 +205,13 @@ class PipelineInstance:
         if self._pipeline.queries and not await self._learn_columns():
             await edit.report_retention()
             return
+        stored = StoredInput(self._client, self._state, self._waiting)
+        self._catch_up = CatchUp(
+            self._pipeline, self._state, self._options, self._steps, self._sources, self._publishing, stored, self
+        )
         self._sources.update_shards()
         await self._read_tables(tables)
-        await self._process(tables, streams, edit)
+        await self._process(streams, edit)
         await self._pass_last_aborted()
         await self._commit()
         await self._finish()
@@ -228,7 +233,7 @@ class PipelineInstance:
         if is_at_end and self._steps.queries is not None:
             self._steps.queries.report_unfit_rows()
 
-    async def _process(self, tables: Sequence[str], streams: Sequence[str], edit: Edit) -> None:
+    async def _process(self, streams: Sequence[str], edit: Edit) -> None:
         """Processes rows until the run is stopped or, with `wait=False`, until the end of the input."""
         ends = await self._sources.ends(self._pipeline.topics) if edit.has_sweeps or not self._options.wait else {}
         if not self._options.stopping:
@@ -238,19 +243,13 @@ class PipelineInstance:
             min(IDLE_S, FOLLOWED_S) if any(one.is_running and one.tables for one in self._pipeline.queries) else IDLE_S
         )
         while not self._options.stopping:
-            await self._advance()
-            changes = await self._receive(*tables[:1], timeout_s=0.0 if streams else IDLE_S)
-            await self._work_on(changes)
-            messages = await self._receive(*streams[:1], timeout_s=0.0 if changes else pause_s)
-            await self._update_tables(messages)
-            await self._work_on(messages)
-            self._sources.update_shards()
-            await self._close_windows()
+            is_idle = not await self._read_round(pause_s if streams else IDLE_S)
+            await self._catch_up.continue_steps()
             await self._forget_deletions()
             if edit.has_sweeps and not self._options.stopping and self._steps.has_reached(ends):
                 await edit.sweep(self._commit_and_publish)
-            self._check_inputs(is_idle=not changes and not messages)
-            if not changes and not messages:
+            self._check_inputs(is_idle=is_idle)
+            if is_idle:
                 with self._waiting.on("the pipeline's subscriptions are checked"), suppress(RetriableError):
                     await self._skipped.pass_aborted(self._sources.take_fetched_ends())
                     await self._skipped.check_floors(self._sources.floors)
@@ -263,6 +262,19 @@ class PipelineInstance:
                 self._steps.forget_retired(time.time())
                 with self._waiting.on("old commits are deleted from the state topic"):
                     await self._log.trim()
+
+    async def _read_round(self, timeout_s: float) -> bool:
+        """Processes the next messages of tables and streams, and closes windows. Returns whether there were any."""
+        tables = self._pipeline.tables
+        streams = [topic for topic in self._pipeline.topics if topic not in tables]
+        await self._advance()
+        changes = await self._receive(*tables[:1], timeout_s=0.0 if streams else timeout_s)
+        await self._work_on(changes)
+        messages = await self._receive(*streams[:1], timeout_s=0.0 if changes else timeout_s)
+        await self._catch_up.update_tables(messages)
+        await self._work_on(messages)
+        await self.close_windows()
+        return bool(changes or messages)
 
     async def _pass_last_aborted(self) -> None:
         """The topic may delete aborted messages before the next start, which could then not tell them from rows."""
@@ -405,23 +417,20 @@ class PipelineInstance:
         while not self._options.stopping and not self._steps.has_reached(ends):
             await self._work_on(await self._receive(topics[0], timeout_s=IDLE_S))
 
-    async def _update_tables(self, messages: Sequence[Message]) -> None:
-        """Processes all table rows that were confirmed before these stream messages were received."""
-        joins = [step for step in self._pipeline.queries if step.tables]
-        topics = {some[0].topic for some in by_batch(messages)} if joins else set()
-        tables = sorted({one.topic for step in joins if not topics.isdisjoint(step.topics) for one in step.tables})
-        if {*tables} & {*self._pipeline._own_topics}:
-            await self._publishing.arrived()
-        ends = await self._sources.confirmed_ends(tables) if tables else {}
-        while not self._options.stopping and (ends := self._sources.unreached(ends)):
-            if changes := await self._receive(tables[0], timeout_s=TABLE_S):
-                await self._work_on(changes)
-            else:
-                # The expected rows may have been deleted. The check detects that by the subscription's ack floor, which
-                # moves past deleted rows only once the rows before them are acknowledged. So commit and acknowledge
-                # first.
-                await self._commit()
-                ends = await self._sources.still_expected(ends)
+    async def read_more(self, topic: str) -> None:
+        if topic in self._pipeline.tables:  # Received stream rows may be waiting, so no later ones are received.
+            await self._work_on(await self._receive(topic, timeout_s=TABLE_S))
+        else:
+            await self._read_round(TABLE_S)
+
+    async def pass_gaps(self) -> None:
+        with self._waiting.on("the pipeline's subscriptions are checked"), suppress(RetriableError):
+            await self._skipped.pass_aborted(self._sources.take_fetched_ends())
+        await self._commit_and_publish()  # A floor passes deleted rows only once earlier rows are acknowledged.
+
+    async def run_deferred(self, step: SqlStep, topic: str, rows: Sequence[InputRow], ends: Mapping[int, int]) -> None:
+        await self._in_thread(self._steps.run_deferred, step, topic, rows, ends)
+        await self._commit_and_publish()
 
     async def _receive(self, *topic: str, timeout_s: float) -> list[Message]:
         messages = await self._sources.receive(*topic, timeout_s=timeout_s)
@@ -536,9 +545,10 @@ class PipelineInstance:
             await self._in_thread(self._steps.forget_deletions, self._sources.ends_known_at)
             self._forgot_at = time.monotonic()
 
-    async def _close_windows(self) -> None:
+    async def close_windows(self) -> None:
         """Closes the windows that are due. All received messages must have been processed."""
-        if self._options.stopping or not self._steps.has_windows:
+        self._sources.update_shards()
+        if self._options.stopping or not self._steps.windows:
             return
         # Use the time at which the shards were last checked, not the current time. A shard that was at its end then may
         # have received rows while slow steps ran.
@@ -554,22 +564,16 @@ class PipelineInstance:
 
         Windows close in the order of the steps, so that each step has first read all results of the earlier steps.
         """
-        if await self._has_unread_results():
+        if await self._catch_up.has_unread_results():
             return False
         await self._close_last_windows()
         for step in self._pipeline.queries:
             if self._options.close_windows and step.size is not None:
-                if await self._has_unread_results():
+                if await self._catch_up.has_unread_results():
                     return False
                 await self._in_thread(self._steps.close_all, step.name)
-                await self._close_windows()
-        return not await self._has_unread_results()
-
-    async def _has_unread_results(self) -> bool:
-        if not (topics := self._pipeline._own_topics):
-            return False
-        await self._publishing.arrived()
-        return bool(await self._sources.still_expected(await self._sources.confirmed_ends(topics)))
+                await self.close_windows()
+        return not await self._catch_up.has_unread_results()
 
     async def _close_last_windows(self) -> None:
         """Closes the windows that only idle shards hold open.
@@ -579,7 +583,8 @@ class PipelineInstance:
         if self._steps.has_open_windows:
             ends = await self._sources.confirmed_ends(self._pipeline.topics)
             self._steps.input_ended(ends.keys(), (await self._sources.still_expected(ends)).keys())
-            await self._close_windows()
+            await self.close_windows()
+            await self._catch_up.continue_steps()
 
     async def _commit_and_publish(self) -> None:
         await self._commit()

@@ -12,6 +12,7 @@ from magnetar.pipelines._model.steps import SqlStep
 from magnetar.pipelines._state.checkpoint import StateRow
 from magnetar.pipelines._state.former_results import retired
 from magnetar.pipelines._state.outbox import is_sink, results_waiting
+from magnetar.pipelines._state.progress import has_read, positions_in, put_position, topics_read
 from magnetar.pipelines._state.step_records import forget_former_queries
 from magnetar.pipelines._state.store import (
     COLUMNS,
@@ -20,17 +21,16 @@ from magnetar.pipelines._state.store import (
     FORMER_KEYS,
     FUNCTIONS,
     PIPELINE,
-    POSITIONS,
     PROGRAM,
     RUNNING,
     SEEN,
     TABLES,
     VERSIONS,
-    WINDOWS,
     PipelineState,
     names_in,
     topics_in,
 )
+from magnetar.pipelines._state.windows import forget_windows, steps_with_stored_windows
 from magnetar.pipelines.pipeline import Pipeline
 
 
@@ -55,9 +55,10 @@ def report_needless_drops(
     Such names are not errors, because a process that is restarted with the same arguments finds the state already
     deleted.
     """
-    held = {*topics_in(state), *(target for target in results_waiting(state) if is_sink(target))}
+    held = {*topics_in(state), *topics_read(state), *steps_with_stored_windows(state)}
+    held |= {*filter(is_sink, results_waiting(state))}
     for kind, _, rest in (space.partition("/") for space in state.spaces):
-        if f"{kind}/" in ("state/", WINDOWS, POSITIONS, TABLES):
+        if f"{kind}/" in (FUNCTIONS, TABLES):
             held.add(rest)
         elif f"{kind}/" in (VERSIONS, RUNNING):
             held.add(rest.partition("/")[0])
@@ -101,11 +102,13 @@ async def drop_topics(client: Client, pipeline: Pipeline, state: PipelineState, 
     In the opposite order, a crash between the two deletions would leave a subscription without its state. A table that
     is added back later would then resume at the subscription's position, and lack all earlier rows.
     """
-    spaces = [space for space in state.spaces if space.startswith((POSITIONS, TABLES, DELETED, VERSIONS))]
-    held = {*topics_in(state), *map(_topic_of, spaces)}
+    spaces = [space for space in state.spaces if space.startswith((TABLES, DELETED, VERSIONS))]
+    held = {*topics_in(state), *topics_read(state), *map(_topic_of, spaces)}
     for topic in {*drop} & held - {*pipeline.topics}:
         with suppress(TopicNotFound, SubscriptionNotFound):
             await client.admin.subscriptions.delete(topic, names_in(state, pipeline.name)[1])
+        for shard in positions_in(state, topic):
+            put_position(state, topic, shard, None)
         for space in spaces:
             if _topic_of(space) == topic:
                 _forget(state, space)
@@ -134,7 +137,7 @@ def note_tables(pipeline: Pipeline, state: PipelineState) -> None:
     known = topics_in(state, "tables")
     # Keep the tables that no query reads now in the list, because they may be added back. Their stored rows stay valid
     # unless the topic is read as a stream in the meantime.
-    former = [topic for topic in known if topic not in pipeline.topics and state.rows(POSITIONS + topic)]
+    former = [topic for topic in known if topic not in pipeline.topics and has_read(state, topic)]
     _note(state, "tables", [*pipeline.tables, *former])
 
 
@@ -187,6 +190,8 @@ def drop_steps(pipeline: Pipeline, state: PipelineState, drop: Collection[str], 
     for target in {*drop} - {step.target for step in pipeline.steps}:
         _forget(state, FORMER_KEYS + target)
         forget_former_queries(state, target)
+    for name in {*steps_with_stored_windows(state)} - with_windows:
+        forget_windows(state, name)
     for space in state.spaces:
         kind, _, rest = space.partition("/")
         if kind == "state" and rest not in names:
@@ -195,8 +200,6 @@ def drop_steps(pipeline: Pipeline, state: PipelineState, drop: Collection[str], 
                     f"the step {rest} has stored state but is no longer in the pipeline: "
                     f'pass name="{rest}" to each() to keep the state, or delete it with --drop {rest}'
                 )
-            _forget(state, space)
-        if f"{kind}/" == WINDOWS and rest not in with_windows:
             _forget(state, space)
         if f"{kind}/" == VERSIONS and rest not in histories and rest.partition("/")[0] in {*drop} | names:
             _forget(state, space)

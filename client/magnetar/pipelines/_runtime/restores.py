@@ -6,15 +6,15 @@
   times reveal that. The pipeline stops, because its state includes rows that no longer exist.
 """
 
-import json
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 
 from magnetar.client.message import from_microseconds
 from magnetar.client.positions import EPOCHS_SKIPPED
 from magnetar.pipelines._model.functions import StepFailed
 from magnetar.pipelines._runtime.sink_writer import dead_letter_topic
-from magnetar.pipelines._state.checkpoint import StateRow
 from magnetar.pipelines._state.outbox import last_number, set_last_number
+from magnetar.pipelines._state.progress import position_in, put_position
 from magnetar.pipelines._state.store import PipelineState
 from magnetar.pipelines.pipeline import Pipeline
 
@@ -24,15 +24,15 @@ CLOCK_SKEW_US = 2_000_000
 """How far the broker of an input topic may be ahead of the broker of the state topic. A restore takes longer."""
 
 
-def date_positions(state: PipelineState, committed_us: Mapping[tuple[str, str], int], epoch: int) -> None:
+def date_positions(state: PipelineState, committed_us: Mapping[tuple[str, int], int], epoch: int) -> None:
     """After a restore, adds a time to the positions that an earlier release has stored without one.
 
     Every processed row was published before the commit of its position. Call this before the next commit, which may
     store the position again. `epoch` is the layout epoch of the state topic.
     """
-    for (space, shard), time_us in committed_us.items() if epoch >= EPOCHS_SKIPPED else ():
-        if (row := state.rows(space).get(shard)) is not None and not (position := json.loads(row.value)).get("time"):
-            state.put(space, shard, StateRow(json.dumps(position | {"time": time_us + CLOCK_SKEW_US}).encode()))
+    for (topic, shard), time_us in committed_us.items() if epoch >= EPOCHS_SKIPPED else ():
+        if (position := position_in(state, topic, shard)) is not None and not position.time:
+            put_position(state, topic, shard, replace(position, time=time_us + CLOCK_SKEW_US))
 
 
 def skip_used_numbers(pipeline: Pipeline, state: PipelineState, epoch: int, report: Callable[[str], None]) -> None:

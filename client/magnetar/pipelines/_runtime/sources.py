@@ -300,5 +300,5 @@ class PipelineSources:
                     behind += one.end_offset - place
                     ends[topic, one.shard] = one.end_offset
         self._ends.on_response(asked_at, ends, paused | limited)
-        self.behind, self.floors, self.paused = behind, floors, paused
+        self.behind, self.floors, self.paused = behind + self._steps.deferred_rows(), floors, paused
         return True

@@ -1,6 +1,6 @@
 """Applies the steps of a pipeline to messages, tracks the position in each shard, and updates the state."""
 
-import json
+import math
 import time
 from bisect import bisect_left, bisect_right
 from collections import Counter
@@ -17,6 +17,7 @@ from magnetar.pipelines._model.event_time import SECOND_US, closed_at
 from magnetar.pipelines._model.functions import FunctionState, InputRow, StepFailed, StepResult, call
 from magnetar.pipelines._model.steps import EachStep, SqlStep
 from magnetar.pipelines._model.topic_schema import NO_RULES, Shape, TopicSchema
+from magnetar.pipelines._runtime.chains.upstream import deferred_joins
 from magnetar.pipelines._runtime.debezium_rows import DebeziumRows, is_notice
 from magnetar.pipelines._runtime.mirrored_rows import MirroredRows
 from magnetar.pipelines._runtime.replaced_rows import ReplacedRows
@@ -24,8 +25,9 @@ from magnetar.pipelines._runtime.restores import offsets_reused
 from magnetar.pipelines._runtime.rows import ReceivedRows, of_one_batch, row_of
 from magnetar.pipelines._state.checkpoint import StateRow
 from magnetar.pipelines._state.counters import DEAD_LETTERS, LATE_ROWS, MISSING_ROWS, counted
+from magnetar.pipelines._state.deferred_rows import defer, first_deferred, pass_deferred
 from magnetar.pipelines._state.outbox import add_results, dead_letter
-from magnetar.pipelines._state.progress import Progress, Ranges, count_within
+from magnetar.pipelines._state.progress import Progress, Ranges, count_within, position_in, positions_in, put_position
 from magnetar.pipelines._state.result_columns import ResultColumns
 from magnetar.pipelines._state.store import (
     COUNTS,
@@ -40,6 +42,7 @@ from magnetar.runtime.clock import wall_clock_us
 
 if TYPE_CHECKING:
     from magnetar.pipelines._sql.queries import Queries
+    from magnetar.pipelines._sql.window_steps import WindowStep
 
 GROUP_S = 0.2
 """The time limit for calling functions on one group of rows. The remaining rows form the next group."""
@@ -84,6 +87,7 @@ class StepsOfRun:
         }
         self._mirrored = MirroredRows(pipeline, state, columns)
         self._debezium = DebeziumRows(pipeline, state, columns)
+        self._deferred = deferred_joins(pipeline)
         self._shapes: dict[str, Shape] = {}
         """The defaults and aliases of each topic's newest schema."""
         self._targets = {step.target for step in pipeline.steps}
@@ -105,6 +109,7 @@ class StepsOfRun:
         self._passed: dict[tuple[str, int], int] = {}
         self._needed: dict[tuple[str, int], int] = {}
         """The first offset of each shard that open windows need, as recorded in the state."""
+        self._first_deferred = first_deferred(state)
         self._received: Mapping[str, Mapping[int, ReceivedShard]] = {}
         self._ends, self._bytes = 0.0, 0
         """The deadline for calling functions on the current group of rows, and the size of the group's results."""
@@ -120,16 +125,24 @@ class StepsOfRun:
         the steps have recorded.
         """
         if (following := self._next.get((topic, shard))) is None:
-            row = self._state.rows(f"position/{topic}").get(str(shard))
-            following = self._next.setdefault((topic, shard), 0 if row is None else json.loads(row.value)["next"])
+            position = position_in(self._state, topic, shard)
+            following = self._next.setdefault((topic, shard), 0 if position is None else position.next)
         return following
 
     def progress(self, topic: str, shard: int) -> Progress:
         """Returns the position as it was last saved."""
         if (topic, shard) not in self._progress:
-            row = self._state.rows(f"position/{topic}").get(str(shard))
-            self._progress[topic, shard] = Progress(0) if row is None else Progress.decode(row)
+            self._progress[topic, shard] = position_in(self._state, topic, shard) or Progress(0)
         return self._progress[topic, shard]
+
+    def newest_published(self, topics: Collection[str]) -> float:
+        """Returns the latest publish time of the saved positions in these topics, or infinity if one is unknown."""
+        positions = (one for topic in topics for one in positions_in(self._state, topic).values() if one.processed)
+        return max((one.time or math.inf for one in positions), default=math.inf)
+
+    def deferred_rows(self) -> int:
+        """Returns about how many processed rows a join still needs, as of the last `save`."""
+        return sum(max(0, self.next_in(*shard) - first) for shard, first in self._first_deferred.items())
 
     def reload(self, topic: str, shard: int) -> None:
         """Continues at a position that was changed in the state. `save` must have been called before the change."""
@@ -147,7 +160,7 @@ class StepsOfRun:
 
     def pass_over(self, topic: str, shard: int, offsets: range) -> None:
         """Tells windowed steps that these offsets have no rows, so that their deletion is not taken for a loss."""
-        for step in self.queries.windows if self.queries else ():
+        for step in self.windows:
             if step.pass_over(topic, shard, offsets) and self.next_in(topic, shard):
                 self._moved.add((topic, shard))
 
@@ -156,22 +169,19 @@ class StepsOfRun:
 
     def _processed_until(self, topic: str, shard: int) -> int:
         """Returns the latest publish time of a shard's processed messages, or 0 if no release has recorded it."""
-        if (topic, shard) not in self._processed_us:
-            row = self._state.rows(f"position/{topic}").get(str(shard))
-            self._processed_us[topic, shard] = 0 if row is None else json.loads(row.value).get("time", 0)
-        return self._processed_us[topic, shard]
+        return self._processed_us.get((topic, shard)) or self.progress(topic, shard).time
 
     def save(self) -> None:
         """Writes the position in each shard to the state."""
         for topic, shard in self._moved:
-            stored = self._state.rows(f"position/{topic}").get(str(shard))
-            before = Progress(0, self._firsts.pop((topic, shard), 0)) if stored is None else Progress.decode(stored)
+            before = position_in(self._state, topic, shard) or Progress(0, self._firsts.pop((topic, shard), 0))
             progress = replace(before.at(self._next[topic, shard]), time=self._processed_until(topic, shard))
             self._progress[topic, shard] = progress
-            self._state.put(f"position/{topic}", str(shard), progress.encode())
+            put_position(self._state, topic, shard, progress)
+        self._first_deferred = first_deferred(self._state)
         if self._moved or self._state.has_changed:
             self._needed = {}
-            for step in self.queries.windows if self.queries else ():
+            for step in self.windows:
                 step.save()
                 for topic in step.topics:
                     for shard, row in step.needed(topic).items():
@@ -182,20 +192,16 @@ class StepsOfRun:
     def forget_retired(self, now_s: float) -> None:
         """Deletes the positions in shards that were split or merged long ago. `now_s` is Unix time."""
         for topic, shards in self._received.items():
-            space = f"position/{topic}"
-            for shard, row in list(self._state.rows(space).items()):
-                position = json.loads(row.value)
-                retired_at = None if int(shard) in shards else position.get("retired", int(now_s))
-                if retired_at is not None and now_s - retired_at >= RETIRED_S:
-                    self._state.put(space, shard, None)
+            for shard, position in positions_in(self._state, topic).items():
+                retired = 0 if shard in shards else position.retired or int(now_s)
+                if retired and now_s - retired >= RETIRED_S:
+                    put_position(self._state, topic, shard, None)
                     self._state.put(PIPELINE, FORGOTTEN_SHARDS + topic, StateRow(self._subscription.encode()))
-                    self.reload(topic, int(shard))
+                    self.reload(topic, shard)
                     for known in (self._taken, self._published_us, self._passed, self._needed):
-                        known.pop((topic, int(shard)), None)
-                elif position.get("retired") != retired_at:
-                    kept = {**position, "retired": retired_at}
-                    kept = {name: value for name, value in kept.items() if value is not None}
-                    self._state.put(space, shard, StateRow(json.dumps(kept).encode()))
+                        known.pop((topic, shard), None)
+                elif position.retired != retired:
+                    put_position(self._state, topic, shard, replace(position, retired=retired))
 
     def passed(self) -> list[tuple[str, MessageId]]:
         """Returns the messages up to which shards can be acknowledged, once the positions are committed.
@@ -216,8 +222,9 @@ class StepsOfRun:
         return found
 
     def _needed_in(self, topic: str, shard: int) -> int:
-        in_windows = self.queries is not None and any(topic in step.topics for step in self.queries.windows)
-        return self._needed.get((topic, shard), 0 if in_windows else self.next_in(topic, shard))
+        in_windows = any(topic in step.topics for step in self.windows)
+        needed = self._needed.get((topic, shard), 0 if in_windows else self.next_in(topic, shard))
+        return min(needed, self._first_deferred.get((topic, shard), needed))
 
     def has_reached(self, ends: Mapping[tuple[str, int], int]) -> bool:
         """Returns whether all messages below these offsets were processed or no longer exist."""
@@ -290,6 +297,8 @@ class StepsOfRun:
                 done, failure = self._call_functions(functions, some, old, results)
                 some, offsets = some[:done], offsets[:done]
             if some:
+                if self._deferred and old < len(some):
+                    self._defer(topic, shard, offsets[old:], repeats=repeats)
                 self._note(topic, shard, offsets, old)
                 self._published_us[topic, shard] = published_us
                 if old < len(some):
@@ -298,9 +307,25 @@ class StepsOfRun:
                     for_queries[topic].add(some, len(some) if repeats and topic not in self._pipeline.tables else old)
             at += len(some)
         for topic in (one for one, rows in for_queries.items() if rows):
-            self._query(topic, for_queries[topic], results, repeats=repeats)
+            self._query(topic, for_queries[topic], results, [one.name for one in self._deferred], repeats=repeats)
         self._add(results)
         return at, failure
+
+    def _defer(self, topic: str, shard: int, offsets: Sequence[int], *, repeats: bool) -> None:
+        """Records that the joins which wait for earlier steps need these new messages."""
+        first = offsets[0] if self.progress(topic, shard).done else self.next_in(topic, shard) or offsets[0]
+        for step in self._deferred:
+            if any(one.topic == topic for one in step.streams) and (not repeats or self._may_repeat(step, topic)):
+                defer(self._state, step.name, topic, shard, first, offsets[-1] + 1)
+
+    def run_deferred(self, step: SqlStep, topic: str, rows: Sequence[InputRow], ends: Mapping[int, int]) -> None:
+        """Passes rows to a join that has waited, which are all its rows below these offsets. Raises StepFailed."""
+        results: dict[str, list[StepResult]] = {}
+        if rows:
+            self._query(topic, rows, results, without={one.name for one in self._pipeline.queries} - {step.name})
+        self._add(results)
+        for shard, end in ends.items():
+            pass_deferred(self._state, topic, shard, end, step.name)
 
     def _empty_groups(self) -> dict[str, ReceivedRows]:
         """Returns a group of rows for each topic that a query reads."""
@@ -338,13 +363,19 @@ class StepsOfRun:
             add_results(self._state, target, some)
 
     def _query(
-        self, topic: str, rows: Sequence[InputRow], results: dict[str, list[StepResult]], *, repeats: bool
+        self,
+        topic: str,
+        rows: Sequence[InputRow],
+        results: dict[str, list[StepResult]],
+        without: Collection[str],
+        *,
+        repeats: bool = False,
     ) -> None:
         assert self.queries is not None
         if topic in self.replaced and not (rows := self.replaced[topic].remaining(rows)):
             return
         again = {step.name for step in self._pipeline.queries if repeats and self._may_repeat(step, topic)}
-        found = self.queries.handle(topic, rows, again)
+        found = self.queries.handle(topic, rows, again, without)
         for target, some in found.results:
             results.setdefault(target, []).extend(some)
         if len(found.dead) > found.late:
@@ -458,20 +489,20 @@ class StepsOfRun:
     # --- windows ---
 
     @property
-    def has_windows(self) -> bool:
-        return self.queries is not None and bool(self.queries.windows)
+    def windows(self) -> Sequence[WindowStep]:
+        return self.queries.windows if self.queries else ()
 
     def layout(self, received: Mapping[str, Mapping[int, ReceivedShard]]) -> None:
         """Sets the shards of each topic. Must be called before `handle` receives messages from new shards."""
         self._received = received
         self._debezium.unordered = {topic for topic, shards in received.items() if len(shards) > 1}
-        for step in self.queries.windows if self.queries else ():
+        for step in self.windows:
             for topic, shards in received.items():
                 step.layout(topic, {shard: one.parents for shard, one in shards.items()})
 
     def received(self, now_s: float) -> None:
         """Tells windowed steps that everything received before the last call of `layout` has been processed."""
-        for step in self.queries.windows if self.queries else ():
+        for step in self.windows:
             step.marks.clock_us = wall_clock_us()
             for topic, shards in self._received.items():
                 for shard, one in shards.items():
@@ -480,7 +511,7 @@ class StepsOfRun:
     def input_ended(self, shards: Collection[tuple[str, int]], unread: Collection[tuple[str, int]]) -> None:
         """Tells windowed steps that the run ends. `shards` are all current shards, and `unread` have more rows."""
         if all(shard in self._received.get(topic, ()) for topic, shard in shards):
-            for step in self.queries.windows if self.queries else ():
+            for step in self.windows:
                 for topic, shard in shards:
                     if (topic, shard) not in unread:
                         step.input_ended(topic, shard)
@@ -488,21 +519,21 @@ class StepsOfRun:
     @property
     def ahead_s(self) -> float:
         """How far the rows of windowed steps are ahead of this machine's clock."""
-        return max((step.marks.ahead_us for step in self.queries.windows), default=0) / SECOND_US if self.queries else 0
+        return max((step.marks.ahead_us for step in self.windows), default=0) / SECOND_US
 
     @property
     def has_open_windows(self) -> bool:
         """Whether rows wait for their windows to close."""
-        return any(step.windows.is_open for step in self.queries.windows) if self.queries else False
+        return any(step.windows.is_open for step in self.windows)
 
     @property
     def event_time(self) -> datetime | None:
         """The time up to which the windows of all queries have closed. None if there are no closed windows."""
-        return closed_at(step.marks.closed_us for step in self.queries.windows) if self.queries else None
+        return closed_at(step.marks.closed_us for step in self.windows)
 
     def close_all(self, name: str) -> None:
         """Makes the next calls of `close_windows` close the windows of a step that have rows of the past."""
-        for step in self.queries.windows if self.queries else ():
+        for step in self.windows:
             if step.step.name == name:
                 step.windows.close_all(spares_future=True)
 

@@ -268,11 +268,14 @@ class Queries:
             for one in self._running:
                 one.use(self._columns)
 
-    def handle(self, topic: str, rows: Sequence[InputRow], again: Collection[str] = ()) -> QueryResults:
+    def handle(
+        self, topic: str, rows: Sequence[InputRow], again: Collection[str] = (), without: Collection[str] = ()
+    ) -> QueryResults:
         """Returns the results of these rows, in order. Raises StepFailed, which leaves the state partly changed.
 
         Args:
             again: The row-by-row steps that also handle the rows which are not new.
+            without: The steps that do not get these rows of a stream.
         """
         if topic not in self._columns and not self.learn(topic, rows[:SAMPLE_ROWS]):
             return QueryResults([], [])
@@ -291,7 +294,9 @@ class Queries:
                 if topic in one.step.topics:
                     results.setdefault(one.step.name, []).extend(chain(*one.begin(self._stored_rows)))
             is_table = topic in self._tables
-            reasons = self._change(topic, part, results) if is_table else self._add(topic, part, results, again)
+            reasons = (
+                self._change(topic, part, results) if is_table else self._add(topic, part, results, again, without)
+            )
             reasons |= dict(part.unfit)
             dead += [(places[part.start + at], why) for at, why in sorted(reasons.items()) if part.rows.is_new[at]]
         targets = {step.name: step.target for step in self._queries}
@@ -404,7 +409,12 @@ class Queries:
         return dead | dict(without_key)
 
     def _add(
-        self, topic: str, part: Part, results: dict[str, list[StepResult]], again: Collection[str]
+        self,
+        topic: str,
+        part: Part,
+        results: dict[str, list[StepResult]],
+        again: Collection[str],
+        without: Collection[str],
     ) -> dict[int, str]:
         """Passes rows of a stream to its steps, and returns the reason for each row that a step cannot use.
 
@@ -419,9 +429,10 @@ class Queries:
         if len(table) + len(part.unfit) < len(rows):
             deletions = [at for at, payload in enumerate(rows.payloads) if payload in DELETIONS]
             self._check_events(topic, (rows[at] for at in deletions))
-        dead = {index: reason for step in self.windows for index, reason in step.add(topic, table, rows)}
-        queries = [query for query in self._steps if topic in query.streams]
-        running = [one for one in self._running if topic in one.step.topics]
+        windows = [one for one in self.windows if one.step.name not in without]
+        dead = {index: reason for step in windows for index, reason in step.add(topic, table, rows)}
+        queries = [query for query in self._steps if topic in query.streams and query.step.name not in without]
+        running = [one for one in self._running if topic in one.step.topics and one.step.name not in without]
         if not queries and not running:
             return dead
         with_old = table, deletions

@@ -29,6 +29,8 @@ The query can join it with *surrounding* streams, whose rows it sees from shortl
    shard therefore counts as idle if its last row was published long enough ago. An idle shard is assumed to have the
    newest watermark of its stream. Rule 4 does not apply. The next run may continue an import of old rows, and advancing
    the time would make those rows late.
+9. Rule 2 does not apply to the results of earlier steps, which mix the rows of their shards. Windows behind such steps
+   close only up to `settled_us` (see `_runtime/chains/catching_up.py`).
 
 Example:
     marks = StepWatermarks(WindowSize(MINUTE, MINUTE), {"clicks": StreamTime()})
@@ -44,9 +46,9 @@ from collections import deque
 from collections.abc import Mapping, Sequence
 from itertools import accumulate
 from operator import sub
-from typing import NamedTuple
 
 from magnetar.pipelines._model.event_time import AHEAD_US_MAX, SECOND_US, StreamTime, WindowSize
+from magnetar.pipelines._state.windows import NeededRow
 
 NEVER = -(1 << 62)
 """A time that is earlier than every real time."""
@@ -64,13 +66,6 @@ IDLE_S_MIN = 10.0
 A broker that has lost a shard without noticing may report an outdated end offset, which makes the shard look idle.
 Within this time, such a broker notices that its registration has expired.
 """
-
-
-class NeededRow(NamedTuple):
-    """The offset from which a shard is read again after a restart, and the shard's watermark before that row."""
-
-    offset: int
-    watermark: int
 
 
 class ShardTime:
@@ -144,6 +139,7 @@ class StepWatermarks:
         self._shards: dict[str, dict[int, ShardTime]] = {stream: {} for stream in inputs}
         self.clock_us = -NEVER
         """The time on this machine's clock. Until it is set, it delays no window."""
+        self.settled_us = -NEVER
 
     # --- shards ---
 
@@ -279,7 +275,7 @@ class StepWatermarks:
             and closed < self.size.first_end(first - around)
         ):
             return [closed] * len(times)  # The usual case: no row is late.
-        bounds = [max(watermark - delay, closed) for watermark in before]
+        bounds = [closed if time.is_mixed else max(watermark - delay, closed) for watermark in before]
         ends = [self.size.last_end(one + around) if one >= begin else NEVER for one in times]
         return [bound if bound < end else None for bound, end in zip(bounds, ends, strict=True)]
 
@@ -311,6 +307,14 @@ class StepWatermarks:
 
     def reached(self, now_s: float) -> int:
         """Returns the time up to which windows can close. `now_s` is from a monotonic clock."""
+        return max(self.closed_us, min(self.due(now_s), self.settled_us))
+
+    def has_idle_shard(self, now_s: float) -> bool:
+        shards = ((stream, shard) for stream, some in self._shards.items() for shard in self._counting(some))
+        return any(shard.is_idle(now_s, self.inputs[stream].late_us) for stream, shard in shards)
+
+    def due(self, now_s: float) -> int:
+        """Like `reached`, but without waiting for earlier steps."""
         slowest = max(time.delay_us for time in self.inputs.values())
         waited = [self.clock_us - slowest]
         is_silent, idle_since = True, 0.0

@@ -6,7 +6,8 @@ up to the committed position are then used only to refill windows.
 """
 
 import json
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import replace
 from itertools import islice
 from operator import ge, lt
 
@@ -23,12 +24,14 @@ from magnetar.pipelines._sql.first_windows import Beginnings
 from magnetar.pipelines._sql.query_results import results_of, rows_of
 from magnetar.pipelines._sql.result_forms import ResultForms
 from magnetar.pipelines._sql.sessions import Sessions
-from magnetar.pipelines._sql.watermark import NEVER, NeededRow, StepWatermarks
+from magnetar.pipelines._sql.watermark import NEVER, StepWatermarks
 from magnetar.pipelines._sql.window_buffer import AFTER, KEY
 from magnetar.pipelines._sql.windows import Windows
 from magnetar.pipelines._state.checkpoint import StateRow
+from magnetar.pipelines._state.progress import has_read
 from magnetar.pipelines._state.result_columns import ResultColumns
-from magnetar.pipelines._state.store import BEGINS, CLOSED, POSITIONS, VERSIONS, WINDOWS, PipelineState
+from magnetar.pipelines._state.store import VERSIONS, PipelineState
+from magnetar.pipelines._state.windows import NeededRow, closed_end, needed_row, put_windows, stored_beginnings
 
 LOADED_ROWS = 10_000
 """Number of state rows that are converted to columns at once."""
@@ -43,8 +46,7 @@ class WindowStep:
         assert step.size is not None
         self.step = step
         self._state, self._results = state, results
-        self._space = WINDOWS + step.name
-        closed = state.rows(self._space).get(CLOSED)
+        closed = closed_end(state, step.name)
         times = {
             one.name: StreamTime(one.late_us, step.within_us.get(one.name), is_stored=bool(step.session))
             for one in step.streams
@@ -52,7 +54,7 @@ class WindowStep:
         times |= {one.history: StreamTime(versions=True) for one in step.histories}
         size = step.size
         # This lower bound keeps `window_start` a valid time in every result, whatever times the rows have.
-        closed_us = max(size.last_end(FIRST_US), NEVER if closed is None else int(closed.value))
+        closed_us = max(size.last_end(FIRST_US), NEVER if closed is None else closed)
         self.marks = StepWatermarks(size, times, closed_us)
         self.windows = (
             Windows(step.name, step.query, self.marks, connection.cursor())
@@ -70,12 +72,11 @@ class WindowStep:
         self._begun: dict[int, int] = {}
         """The offset of each shard's first row that counts. Earlier rows belong only to closed windows."""
         topics = [one.topic for one in step.streams]
-        begins = state.rows(self._space).get(BEGINS)
         self._begins = Beginnings(
             topics,
-            [topic for topic in topics if state.rows(POSITIONS + topic)],
+            [topic for topic in topics if has_read(state, topic)],
             self.marks.closed_us,
-            None if begins is None else begins.value,
+            stored_beginnings(state, step.name),
             is_new=closed is None,
         )
 
@@ -83,6 +84,13 @@ class WindowStep:
     def topics(self) -> Sequence[str]:
         """The topics whose shards must reach a window's limit: the step's streams, and its tables with a history."""
         return list(self._names)
+
+    def wait_for_steps(self, own_topics: Collection[str]) -> None:
+        """Keeps the windows open until `marks.settled_us` is raised, if the step reads results of other steps."""
+        for topic in (one for one in self.step.topics if one in own_topics):
+            self.marks.settled_us = NEVER
+            if (stream := self._names.get(topic)) is not None:
+                self.marks.inputs = {**self.marks.inputs, stream: replace(self.marks.inputs[stream], is_mixed=True)}
 
     def layout(self, topic: str, parents: Mapping[int, Sequence[int]]) -> None:
         """Sets the shards of a topic. Shards known to an earlier run resume from their stored position."""
@@ -92,10 +100,9 @@ class WindowStep:
         self._parents[topic] = parents
         self.marks.layout(stream, parents)
         for shard in parents.keys() - self._begun.keys():
-            row = self._state.rows(self._space).get(str(shard))
-            needed = NeededRow(0, NEVER) if row is None else NeededRow(*json.loads(row.value))
-            self._begun[shard] = needed.offset
-            if row is not None:
+            needed = needed_row(self._state, self.step.name, shard)
+            self._begun[shard] = 0 if needed is None else needed.offset
+            if needed is not None:
                 self._begins.mark_known(shard)
                 self.marks.resume(stream, shard, needed)
 
@@ -168,7 +175,8 @@ class WindowStep:
         empty, _ = to_rows(columns, [])
         is_first = not history.has_columns
         self.windows.use(history.stream, empty.append_column(KEY, pa.array([], pa.string())), columns)
-        if is_first and not (CLOSED in self._state.rows(self._space) and self._state.rows(self._versions(topic))):
+        has_run = closed_end(self._state, self.step.name) is not None
+        if is_first and not (has_run and self._state.rows(self._versions(topic))):
             self._begin_history(topic, columns)
         stored = iter(self._state.rows(self._versions(topic)).items() if is_first else ())
         while some := list(islice(stored, LOADED_ROWS)):
@@ -260,14 +268,10 @@ class WindowStep:
     def save(self) -> None:
         """Writes to the state what the next run needs to reopen the windows."""
         self._begins.finish_if_known(self._parents)
-        rows = {CLOSED: str(self.marks.closed_us), BEGINS: self._begins.encode()}
-        for topic in self._names:
-            for shard, row in self.needed(topic).items():
-                if row.watermark != NEVER or self.marks.holds_rows(self._names[topic], shard):
-                    rows[str(shard)] = json.dumps(row)
-        stored = self._state.rows(self._space)
-        for key, value in rows.items():
-            if key not in stored or stored[key].value != value.encode():
-                self._state.put(self._space, key, StateRow(value.encode()))
-        for key in stored.keys() - rows.keys():
-            self._state.put(self._space, key, None)
+        needed = {
+            shard: row
+            for topic, stream in self._names.items()
+            for shard, row in self.needed(topic).items()
+            if row.watermark != NEVER or self.marks.holds_rows(stream, shard)
+        }
+        put_windows(self._state, self.step.name, self.marks.closed_us, self._begins.encode(), needed)

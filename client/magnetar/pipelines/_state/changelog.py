@@ -111,7 +111,7 @@ class PipelineLog:
     def __init__(self, client: Client, pipeline: str, progressed: Callable[[], None] = lambda: None) -> None:
         self.topic = state_topic(pipeline)
         self.state = PipelineState()
-        self.position_times: dict[tuple[str, str], int] = {}
+        self.position_times: dict[tuple[str, int], int] = {}
         """See `StateReplay.position_times`."""
         self._client = client
         self._progressed = progressed
@@ -191,8 +191,8 @@ class StateReplay:
     def __init__(self, topic: str) -> None:
         self.topic = topic
         self._state = PipelineState()
-        self.position_times: dict[tuple[str, str], int] = {}
-        """The publish time, in microseconds, of the commit that holds each position, by space and key."""
+        self.position_times: dict[tuple[str, int], int] = {}
+        """The publish time, in microseconds, of the commit that holds each position, by topic and shard."""
         self._assembly = CommitAssembly()
         self._first: int | None = None
         self._oldest = 0
@@ -210,7 +210,7 @@ class StateReplay:
         self._size_bytes += len(message.payload)
         if part.kind != BEGIN and (changes := self._assembly.add(part)) is not None:
             self._state.replay(changes, self._start, self._size_bytes, is_reset=part.kind == RESET)
-            positions = ((space, key) for space, key, _ in changes if space.startswith(POSITIONS))
+            positions = ((at.removeprefix(POSITIONS), int(key)) for at, key, _ in changes if at.startswith(POSITIONS))
             self.position_times.update(dict.fromkeys(positions, message.batch.publish_time_us))
             self._oldest = part.oldest
         return part

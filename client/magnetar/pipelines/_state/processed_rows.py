@@ -1,12 +1,12 @@
 """Finds out whether a topic still has the rows that a pipeline has processed."""
 
-import json
 from collections.abc import Mapping
 from enum import Enum
 
 from magnetar.client import Client, NotAuthorized, ShardDescription, TopicNotFound
 from magnetar.client._tooling.admin import is_compacted
-from magnetar.pipelines._state.store import FORGOTTEN_SHARDS, PIPELINE, POSITIONS, PipelineState, generation_in
+from magnetar.pipelines._state.progress import positions_in
+from magnetar.pipelines._state.store import FORGOTTEN_SHARDS, PIPELINE, PipelineState, generation_in
 
 
 class Loss(Enum):
@@ -19,8 +19,7 @@ class Loss(Enum):
 
 def processed_offsets(state: PipelineState, topic: str) -> dict[int, range]:
     """Returns the processed offsets of each shard. They start at 0 if the first offset was not recorded."""
-    positions = {int(shard): json.loads(row.value) for shard, row in state.rows(POSITIONS + topic).items()}
-    return {shard: range(one.get("first", 0), one["next"]) for shard, one in positions.items()}
+    return {shard: range(one.first, one.next) for shard, one in positions_in(state, topic).items()}
 
 
 async def find_loss(client: Client, state: PipelineState, topic: str) -> Loss | None:

@@ -151,15 +151,37 @@ def note_seen(state: PipelineState, topic: str, floors: Mapping[int, int], *, is
         state.put(PIPELINE, SEEN + topic, StateRow(json.dumps(asdict(seen)).encode()))
 
 
+def has_read(state: PipelineState, topic: str) -> bool:
+    """Returns whether the pipeline has a position in a topic."""
+    return bool(state.rows(POSITIONS + topic))
+
+
+def topics_read(state: PipelineState) -> list[str]:
+    return [space.removeprefix(POSITIONS) for space in state.spaces if space.startswith(POSITIONS)]
+
+
+def position_in(state: PipelineState, topic: str, shard: int) -> Progress | None:
+    row = state.rows(POSITIONS + topic).get(str(shard))
+    return None if row is None else Progress.decode(row)
+
+
+def positions_in(state: PipelineState, topic: str) -> dict[int, Progress]:
+    return {int(id): Progress.decode(row) for id, row in state.rows(POSITIONS + topic).items()}
+
+
+def put_position(state: PipelineState, topic: str, shard: int, progress: Progress | None) -> None:
+    state.put(POSITIONS + topic, str(shard), None if progress is None else progress.encode())
+
+
 def progress_in(state: PipelineState, topic: str) -> dict[int, Progress]:
     """Returns the position in each shard that the pipeline knows, even if it has processed no row there."""
     seen = seen_of(state, topic)
     found = {int(id): Progress(floor, floor) for id, floor in (seen.floors.items() if seen else ())}
-    return found | {int(id): Progress.decode(row) for id, row in state.rows(POSITIONS + topic).items()}
+    return found | positions_in(state, topic)
 
 
 def keep_missed_rows_out(state: PipelineState, topic: str) -> None:
     """Makes the missed rows count as processed, because a rebuild has read them. A step would else count them twice."""
     for id, progress in progress_in(state, topic).items():
         if progress.missed:
-            state.put(POSITIONS + topic, str(id), replace(progress, missed=(), skipped_to=0).encode())
+            put_position(state, topic, id, replace(progress, missed=(), skipped_to=0))

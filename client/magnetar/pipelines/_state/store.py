@@ -12,8 +12,8 @@ The state is divided into *spaces*, each of which maps keys to values:
 - `table/<topic>`: The newest row, by key.
 - `table-keys`: The key columns that were found for a table, by topic. See `_sql/running/table_keys.py`.
 - `deleted/<topic>`: The recently deleted keys of a table with partitions. See `table_order.py`.
-- `windows/<step>`: The first row that an open window contains, by shard. The key `closed` holds the end of the last
-  closed window. For the key `begins`, see `_sql/first_windows.py`.
+- `windows/<step>`: The end of the last closed window, and the first needed row of each shard. See `windows.py`.
+- `deferred`: The offsets that joins have yet to process. See `deferred_rows.py`.
 - `versions/<step>/<topic>`: The rows in a table's history, by time and key.
 - `running/<step>/<name>`: The state of a running query. See `_sql/running/keyed_state.py`.
 - `steps`: The definition with which each step last ran. See `step_records.py`.
@@ -45,7 +45,7 @@ TABLE_KEYS, FUNCTIONS, TARGETS = "table-keys", "state/", "target"
 STEPS, FORMER_QUERIES, STAGED = "steps", "former-queries", "staged/"
 FORMER, FORMER_KEYS, FORMER_STEPS = "former/", "former/keys/", "former/steps/"
 
-FILLED_AFTER = "filled-after"
+FILLED_AFTER, DEFERRED = "filled-after", "deferred"
 
 RESET_FROM = "reset"
 """Key, in the `pipeline` space, that is `earliest` or `later` between a reset and the next start."""
@@ -71,9 +71,6 @@ DEBEZIUM_COLUMNS = "debezium-columns"
 CLOSED = "closed"
 """Key of the end of the last closed window. The same space holds the first needed row of each shard."""
 
-BEGINS = "begins"
-"""Key of the data that `_sql/first_windows.py` stores."""
-
 UNAVAILABLE = "away"
 """Key, in the `pipeline` space, of the names of the unavailable targets."""
 
@@ -96,7 +93,7 @@ STATE_BYTES_MAX = 10 << 30
 LARGE = (FUNCTIONS, TABLES, DELETED, VERSIONS, RUNNING, FORMER, STAGED)
 """Name prefixes of the spaces that grow with user data."""
 
-FORGOTTEN = (POSITIONS, FUNCTIONS, WINDOWS, RUNNING, SOURCE_KEYS, DEBEZIUM_COLUMNS)
+FORGOTTEN = (POSITIONS, FUNCTIONS, WINDOWS, DEFERRED, RUNNING, SOURCE_KEYS, DEBEZIUM_COLUMNS)
 """The spaces that a reset empties. Tables are kept, because their topics may have deleted the rows."""
 
 

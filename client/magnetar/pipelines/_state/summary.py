@@ -11,6 +11,7 @@ from magnetar.pipelines._state.store import (
     CLOSED,
     COLUMNS,
     COUNTS,
+    DEFERRED,
     PIPELINE,
     POSITIONS,
     RESET_FROM,
@@ -86,7 +87,7 @@ def _rows(state: PipelineState) -> list[tuple[str, str, str]]:
     return [
         (space, key, row.value.decode())
         for space in state.spaces
-        if space.startswith((PIPELINE, POSITIONS, COUNTS, WINDOWS))
+        if space.startswith((PIPELINE, POSITIONS, COUNTS, WINDOWS, DEFERRED))
         for key, row in state.rows(space).items()
         if key == CLOSED or not space.startswith(WINDOWS)
     ]

@@ -29,12 +29,12 @@ from magnetar.pipelines._state.changelog import NAMESPACE, RUN, is_running, stat
 from magnetar.pipelines._state.changelog_tail import NewestCommit, newest_commit
 from magnetar.pipelines._state.checkpoint import BEGIN, RESET, StateRow, encode
 from magnetar.pipelines._state.counters import DEAD_LETTERS, LATE_ROWS, MISSING_ROWS, counted
+from magnetar.pipelines._state.deferred_rows import first_deferred
+from magnetar.pipelines._state.progress import positions_in
 from magnetar.pipelines._state.store import (
-    CLOSED,
     PIPELINE,
     PROGRAM,
     RESET_FROM,
-    WINDOWS,
     PipelineState,
     generation_in,
     names_in,
@@ -42,6 +42,7 @@ from magnetar.pipelines._state.store import (
     topics_in,
 )
 from magnetar.pipelines._state.summary import StateSummary
+from magnetar.pipelines._state.windows import closed_end, steps_with_stored_windows
 from magnetar.pipelines._tools.reset_losses import check_input
 
 DELIVERED = "everything was delivered"
@@ -253,8 +254,7 @@ def _host(state: PipelineState) -> str | None:
 
 
 def _event_time(state: PipelineState) -> datetime | None:
-    steps = [state.rows(space) for space in state.spaces if space.startswith(WINDOWS)]
-    return closed_at(int(rows[CLOSED].value) for rows in steps if CLOSED in rows)
+    return closed_at(end for step in steps_with_stored_windows(state) if (end := closed_end(state, step)) is not None)
 
 
 async def _lag(client: Client, name: str, state: PipelineState) -> tuple[int, tuple[str, ...]]:
@@ -263,9 +263,8 @@ async def _lag(client: Client, name: str, state: PipelineState) -> tuple[int, tu
     for topic in topics_in(state):
         with suppress(TopicNotFound, SubscriptionNotFound):
             found = await client.admin.subscriptions.describe(topic, names_in(state, name)[1])
-            positions = {
-                int(shard): json.loads(row.value)["next"] for shard, row in state.rows(f"position/{topic}").items()
-            }
+            positions = {shard: one.next for shard, one in positions_in(state, topic).items()}
+            positions |= {shard: first for (of, shard), first in first_deferred(state).items() if of == topic}
             # Rows of open windows are processed but not acknowledged.
             behind = sum(max(0, one.end_offset - max(one.floor, positions.get(one.shard, 0))) for one in found.shards)
             lag += behind

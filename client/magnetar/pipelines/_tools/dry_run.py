@@ -3,13 +3,14 @@
 Pure: this module does no I/O.
 """
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from itertools import count
 
 from magnetar.client.errors import InvalidArgument
 from magnetar.pipelines._model.functions import FunctionState, InputRow, StepFailed, StepResult, call
 from magnetar.pipelines._model.steps import EachStep
 from magnetar.pipelines._model.topic_schema import NO_SCHEMA, TopicSchema
+from magnetar.pipelines._runtime.chains.upstream import deferred_joins
 from magnetar.pipelines._state.result_columns import ResultColumns
 from magnetar.pipelines._state.store import PipelineState
 from magnetar.pipelines.pipeline import Pipeline
@@ -30,10 +31,16 @@ class DryRun:
         self._queries = None
         self._offsets = count()
         self._shards: dict[str, dict[int, tuple[int, ...]]] = {}
+        self._deferred: dict[str, list[tuple[str, Sequence[InputRow]]]] = {
+            step.name: [] for step in deferred_joins(pipeline)
+        }
+        """The rows of the joins that wait until the earlier steps have had all input."""
         if pipeline.queries:
             from magnetar.pipelines._sql.queries import Queries
 
             self._queries = Queries(pipeline, PipelineState(), self._columns)
+            for step in self._queries.windows:
+                step.wait_for_steps(pipeline._own_topics)
 
     @property
     def topics(self) -> list[str]:
@@ -68,10 +75,17 @@ class DryRun:
                     found += self._call(step, row)
         if self._queries and topic in self._queries.topics:
             self._layout(topic, {row.shard for row in rows})
-            outcome = self._queries.handle(topic, rows)
-            found += [(target, result) for target, results in outcome.results for result in results]
-            found += [(self._pipeline.dead_letters_of(topic), _letter(rows[index])) for index, _ in outcome.dead]
+            found += self._query(topic, rows, self._deferred)
+            for step in self._pipeline.queries:
+                if step.name in self._deferred and any(one.topic == topic for one in step.streams):
+                    self._deferred[step.name].append((topic, rows))
         return self._passed_on(found)
+
+    def _query(self, topic: str, rows: Sequence[InputRow], without: Collection[str]) -> list[tuple[str, StepResult]]:
+        assert self._queries is not None
+        outcome = self._queries.handle(topic, rows, without=without)
+        found = [(target, result) for target, results in outcome.results for result in results]
+        return found + [(self._pipeline.dead_letters_of(topic), _letter(rows[index])) for index, _ in outcome.dead]
 
     def _passed_on(self, results: list[tuple[str, StepResult]]) -> list[tuple[str, StepResult]]:
         """Passes results to the steps that read them. Returns these results, followed by those of the later steps."""
@@ -86,9 +100,15 @@ class DryRun:
         return found
 
     def close_windows(self) -> list[tuple[str, StepResult]]:
-        """Closes all open windows and returns their results. Raises StepFailed."""
+        """Closes all open windows, runs the joins that wait, and returns the results. Raises StepFailed."""
         found: list[tuple[str, StepResult]] = []
-        for step in self._queries.windows if self._queries else ():
+        windows = {one.step.name: one for one in self._queries.windows} if self._queries else {}
+        names = [step.name for step in self._pipeline.queries]
+        for name in names:
+            for topic, rows in self._deferred.pop(name, ()):
+                found += self._passed_on(self._query(topic, rows, {*names} - {name}))
+            if (step := windows.get(name)) is None:
+                continue
             for topic in step.topics:
                 self._layout(topic, {0} if topic not in self._shards else set())
                 for shard in self._shards[topic]:

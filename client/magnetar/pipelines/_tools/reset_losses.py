@@ -6,7 +6,8 @@ from magnetar.client import Client, OperationRefused
 from magnetar.pipelines._state.changelog import read_state
 from magnetar.pipelines._state.processed_rows import find_loss
 from magnetar.pipelines._state.step_records import step_records, stored_definitions
-from magnetar.pipelines._state.store import FUNCTIONS, TARGETS, WINDOWS, PipelineState, topics_in
+from magnetar.pipelines._state.store import FUNCTIONS, TARGETS, PipelineState, topics_in
+from magnetar.pipelines._state.windows import steps_with_stored_windows
 
 
 async def check_input(client: Client, name: str, summary: PipelineState) -> None:
@@ -29,7 +30,8 @@ async def check_input(client: Client, name: str, summary: PipelineState) -> None
 def _streams_behind_state(state: PipelineState, external: list[str]) -> dict[str, list[str]]:
     """Returns, for each step with state, those of the streams from outside the pipeline that its state may reflect."""
     records = step_records(state)
-    names = [space.partition("/")[2] for space in state.spaces if space.startswith((FUNCTIONS, WINDOWS))]
+    names = [space.removeprefix(FUNCTIONS) for space in state.spaces if space.startswith(FUNCTIONS)]
+    names += steps_with_stored_windows(state)
     found = {name: records[name].streams if name in records else external for name in names}
     for name, definition in stored_definitions(state).items():
         found[name] = [topic for topic, kind in json.loads(definition)["inputs"] if kind == "stream"]

@@ -23,6 +23,7 @@ from magnetar.pipelines._runtime.outage_monitor import OutageMonitor
 from magnetar.pipelines._runtime.removed_steps import note_steps, note_tables
 from magnetar.pipelines._runtime.run_state import RunOptions
 from magnetar.pipelines._state import former_results as former
+from magnetar.pipelines._state.deferred_rows import forget_deferred, steps_with_deferred_rows
 from magnetar.pipelines._state.former_results import STAGED_TARGETS, SWEEPS, Work
 from magnetar.pipelines._state.outbox import confirm, is_sink, last_number, withdraw_rows
 from magnetar.pipelines._state.processed_rows import Loss, find_loss
@@ -277,6 +278,8 @@ class Edit:
             self._complete(rebuild)
             for topic in self._read_again:
                 keep_missed_rows_out(state, topic)
+        joins = {step.name for step in self._pipeline.queries if step.streams and not step.every_us}
+        forget_deferred(state, steps_with_deferred_rows(state) - (joins - self.rebuilt))
         former.set_targets(
             state, SWEEPS, [*topics_in(state, SWEEPS), *(one for one in plan.sweeps if state.rows(FORMER_KEYS + one))]
         )

@@ -36,12 +36,12 @@ from magnetar.pipelines._runtime.removed_steps import already_emptied, steps_wit
 from magnetar.pipelines._state.counters import DEAD_LETTERS, counted
 from magnetar.pipelines._state.outbox import last_number
 from magnetar.pipelines._state.processed_rows import Loss
+from magnetar.pipelines._state.progress import has_read, topics_read
 from magnetar.pipelines._state.sink_tables import SinkTables
 from magnetar.pipelines._state.step_records import former_queries, step_records, stored_definitions
 from magnetar.pipelines._state.store import (
     FORMER_KEYS,
     PIPELINE,
-    POSITIONS,
     RESET_FROM,
     RESULT_COLUMNS,
     PipelineState,
@@ -158,12 +158,12 @@ def _has_never_run(pipeline: Pipeline, state: PipelineState, step: SqlStep) -> b
     """Returns whether a query is new, for a state without records. In case of doubt it is not."""
     if step.target in pipeline.sinks:
         return step.target not in state.rows(RESULT_COLUMNS)
-    return not any(space.startswith(POSITIONS) for space in state.spaces)
+    return not topics_read(state)
 
 
 def new_tables(pipeline: Pipeline, state: PipelineState) -> list[str]:
     """Returns the tables whose earlier rows the pipeline has read as a stream."""
-    return [one for one in pipeline.tables if one not in topics_in(state, "tables") and state.rows(POSITIONS + one)]
+    return [one for one in pipeline.tables if one not in topics_in(state, "tables") and has_read(state, one)]
 
 
 def topics_to_examine(pipeline: Pipeline, state: PipelineState) -> list[str]:
@@ -182,8 +182,7 @@ def plan_edit(
         needs_drop = name in steps_with_state(state) and name not in drop
         steps[name] = StepPlan(Action.REMOVE, f"it has state, so the run needs --drop {name}" if needs_drop else "")
     reset = state.rows(PIPELINE).get(RESET_FROM)
-    has_read = any(space.startswith(POSITIONS) for space in state.spaces)
-    if reset is not None and reset.value == b"earliest" and not has_read:
+    if reset is not None and reset.value == b"earliest" and not topics_read(state):
         copies = [step for step in pipeline.queries if planner.is_keyed(step) and not step.is_changing]
         computed = [step for step in copies if planner.has_former_results(step) and step.name not in no_rebuild]
         keyed = {step.target for step in computed}
@@ -426,7 +425,7 @@ class _Planner:
 
     def _read(self, topics: Sequence[str]) -> list[str]:
         """Returns those of the topics from which the pipeline has processed rows."""
-        return [topic for topic in topics if self._state.rows(POSITIONS + topic)]
+        return [topic for topic in topics if has_read(self._state, topic)]
 
 
 def _streams(step: EachStep | SqlStep) -> list[str]:

@@ -255,6 +255,7 @@ class Rebuild:
     async def _limit_windows(self, queries: Queries) -> None:
         """Tells the steps with windows which shards there are, and which windows the pipeline has closed."""
         for step in queries.windows:
+            step.wait_for_steps(self._pipeline._own_topics)
             step.windows.limit_us = closed_until(self._state, step.step)
             for topic in step.topics:
                 with self._waiting.on(f"{topic} can be read"):

@@ -9,7 +9,8 @@ from collections.abc import Collection
 from magnetar.pipelines._model.steps import EachStep, SqlStep
 from magnetar.pipelines._state.outbox import last_number
 from magnetar.pipelines._state.sink_tables import SinkTables
-from magnetar.pipelines._state.store import BEGINS, CLOSED, WINDOWS, PipelineState
+from magnetar.pipelines._state.store import PipelineState
+from magnetar.pipelines._state.windows import closed_end, stored_beginnings
 from magnetar.pipelines.pipeline import Pipeline
 
 
@@ -40,11 +41,9 @@ def refill_obstacle(
 
 def closed_until(state: PipelineState, step: SqlStep) -> int | None:
     """Returns the time up to which a step's windows are complete, or None if its current windows do not end there."""
-    rows = state.rows(WINDOWS + step.name)
-    if step.size is None or CLOSED not in rows:
+    if step.size is None or (closed_us := closed_end(state, step.name)) is None:
         return None
-    closed_us = int(rows[CLOSED].value)
     # A step that was added later begins by skipping the windows that are open, which counts as closing them.
-    skipped = json.loads(rows[BEGINS].value).get("ends", {}).values() if BEGINS in rows else ()
+    skipped = json.loads(stored_beginnings(state, step.name) or "{}").get("ends", {}).values()
     is_complete = all(end < closed_us for end in skipped)
     return closed_us if is_complete and step.size.closed_before(closed_us) == closed_us else None

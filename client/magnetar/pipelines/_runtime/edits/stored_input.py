@@ -1,4 +1,4 @@
-"""Reads the stored rows of input topics for a rebuild, without moving the pipeline's subscriptions."""
+"""Reads the stored rows of input topics again, without moving the pipeline's subscriptions."""
 
 import sys
 from bisect import bisect_left
@@ -28,7 +28,10 @@ class StoredInput:
 
     def processed(self, topic: str) -> Groups:
         """Yields the rows that the pipeline has processed."""
-        return self._read(topic, processed_offsets(self._state, topic), range(0))
+        return self.within(topic, processed_offsets(self._state, topic))
+
+    def within(self, topic: str, offsets: Mapping[int, range]) -> Groups:
+        return self._read(topic, offsets, range(0))
 
     def unread(self, topic: str, *, is_table: bool = False) -> Groups:
         """Yields the rows that the pipeline has not processed yet."""
@@ -47,9 +50,10 @@ class StoredInput:
                 except TopicNotFound:
                     return
                 wanted = {one.shard: offsets.get(one.shard, others) for one in layout.shards}
+                # The description may come from a replaced owner, so its end offsets only limit open ranges.
+                known = {one.shard: one.end_offset for one in layout.shards if one.end_known}
                 ends = {
-                    one.shard: min(wanted[one.shard].stop, one.end_offset if one.end_known else sys.maxsize)
-                    for one in layout.shards
+                    id: known.get(id, one.stop) if one.stop == sys.maxsize else one.stop for id, one in wanted.items()
                 }
                 unread = {
                     one.shard
@@ -58,7 +62,12 @@ class StoredInput:
                 }
                 if not unread:
                     return
-                reader = self._client.reader(topic, start=EARLIEST, stop=LATEST, schema=Schema.any())
+                start = {
+                    one.shard: min(wanted[one.shard].start, one.end_offset) if one.shard in unread else one.end_offset
+                    for one in layout.shards
+                    if one.shard not in unread or wanted[one.shard].start > one.start_offset
+                }
+                reader = self._client.reader(topic, start=start or EARLIEST, stop=LATEST, schema=Schema.any())
                 await stack.enter_async_context(reader)
             while unread:
                 with self._waiting.on(f"{topic} can be read"):

@@ -25,13 +25,13 @@ from magnetar.pipelines._runtime.run_state import RunOptions
 from magnetar.pipelines._state.checkpoint import StateRow
 from magnetar.pipelines._state.outbox import is_sink
 from magnetar.pipelines._state.processed_rows import find_loss
+from magnetar.pipelines._state.progress import topics_read
 from magnetar.pipelines._state.result_columns import ResultColumns
 from magnetar.pipelines._state.sink_tables import SinkTables, look_at_tables
 from magnetar.pipelines._state.step_records import stored_definitions
 from magnetar.pipelines._state.store import (
     COLUMNS,
     PIPELINE,
-    POSITIONS,
     RESET_FROM,
     TABLE_KEYS,
     TABLES,
@@ -84,7 +84,7 @@ class Surveyor:
         changes = await self._changed_definitions() | edited_steps(pipeline, state) | self._corrections
         is_dropped = any(step.name in self._options.drop for step in pipeline.queries)
         is_edited = changes or is_dropped or new_tables(pipeline, state) or RESET_FROM in state.rows(PIPELINE)
-        has_run = self._stored or any(space.startswith((POSITIONS, TABLES, TARGETS)) for space in state.spaces)
+        has_run = self._stored or topics_read(state) or any(one.startswith((TABLES, TARGETS)) for one in state.spaces)
         if not (((pipeline.queries and is_edited) or self._tables.lost or self._options.rebuild) and has_run):
             return Survey(self._plan(Facts(changes)), PipelineState())
         try:

@@ -1,14 +1,15 @@
 """Keeps the count of missing rows, and says how the results become right again once those rows have returned."""
 
-import json
 from collections.abc import Iterable, Mapping, Sequence
 
 from magnetar.client import Client
 from magnetar.pipelines._model.steps import SqlStep
 from magnetar.pipelines._state.checkpoint import StateRow
 from magnetar.pipelines._state.counters import MISSING_ROWS, counted
+from magnetar.pipelines._state.deferred_rows import first_deferred
 from magnetar.pipelines._state.processed_rows import find_loss
-from magnetar.pipelines._state.store import CLOSED, COUNTS, WINDOWS, PipelineState
+from magnetar.pipelines._state.store import COUNTS, PipelineState
+from magnetar.pipelines._state.windows import NeededRow, closed_end, needed_row
 from magnetar.pipelines.pipeline import Pipeline
 
 
@@ -28,15 +29,19 @@ def steps_with_windows(pipeline: Pipeline, topic: str) -> list[SqlStep]:
 
 def closed_windows(pipeline: Pipeline, state: PipelineState, topic: str) -> dict[str, int]:
     """Returns the end of the last closed window of each step that reads the topic."""
-    rows = {step.name: state.rows(WINDOWS + step.name).get(CLOSED) for step in steps_with_windows(pipeline, topic)}
-    return {name: 0 if row is None else int(row.value) for name, row in rows.items()}
+    return {step.name: closed_end(state, step.name) or 0 for step in steps_with_windows(pipeline, topic)}
 
 
-def needed_by_windows(pipeline: Pipeline, state: PipelineState, topic: str, shard: int) -> dict[str, int]:
-    """Returns for each step the offset from which it refills its open windows. Sessions have their rows."""
+def needed_by_windows(pipeline: Pipeline, state: PipelineState, topic: str, shard: int) -> dict[str, NeededRow]:
+    """Returns for each step the row from which it refills its open windows. Sessions have their rows."""
     steps = [step for step in steps_with_windows(pipeline, topic) if not step.session]
-    rows = {step.name: state.rows(WINDOWS + step.name).get(str(shard)) for step in steps}
-    return {name: json.loads(row.value)[0] for name, row in rows.items() if row is not None}
+    return {step.name: row for step in steps if (row := needed_row(state, step.name, shard)) is not None}
+
+
+def first_needed(pipeline: Pipeline, state: PipelineState, topic: str, shard: int, unread: int) -> int:
+    """Returns the first offset of a shard that is unread, or that open windows or a waiting join need."""
+    windows = needed_by_windows(pipeline, state, topic, shard).values()
+    return min(unread, first_deferred(state).get((topic, shard), unread), *(row.offset for row in windows))
 
 
 async def advice_on_windows(

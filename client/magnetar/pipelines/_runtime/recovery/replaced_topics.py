@@ -34,14 +34,24 @@ from magnetar.pipelines._runtime.recovery.repairs import (
     advice_on_windows,
     closed_windows,
     count_missing,
-    needed_by_windows,
+    first_needed,
     steps_with_windows,
 )
 from magnetar.pipelines._runtime.run_state import RunOptions, RunStatistics
 from magnetar.pipelines._state.counters import MISSING_ROWS
 from magnetar.pipelines._state.cursors import describe_all_shards
-from magnetar.pipelines._state.progress import Progress, merged, note_seen, progress_in, seen_of
-from magnetar.pipelines._state.store import POSITIONS, SOURCE_KEYS, WINDOWS, PipelineState, names_in
+from magnetar.pipelines._state.deferred_rows import move_deferred
+from magnetar.pipelines._state.progress import (
+    Progress,
+    merged,
+    note_seen,
+    position_in,
+    progress_in,
+    put_position,
+    seen_of,
+)
+from magnetar.pipelines._state.store import SOURCE_KEYS, PipelineState, names_in
+from magnetar.pipelines._state.windows import needed_row, put_needed_row
 from magnetar.pipelines.pipeline import Pipeline
 from magnetar.v1.metadata_pb2 import FormerShard
 from magnetar.v1.undo_pb2 import DeletedTopic, DescribeUndoResponse
@@ -124,16 +134,18 @@ class ReplacedTopics:
     def _note_loss(self, topic: str, known: Mapping[int, Progress], fate: DescribeUndoResponse) -> None:
         state, report = self._state, self._options.report
         new = {id: one for id, one in known.items() if not one.is_deleted}
-        rows = {id: max(0, one.next - self._first_needed(topic, id, one)) for id, one in new.items()}
+        rows = {
+            id: max(0, one.next - first_needed(self._pipeline, state, topic, id, one.next)) for id, one in new.items()
+        }
         for deleted in (one for one in fate.deleted if not new.keys().isdisjoint(one.ends)):
             rows[min(new.keys() & deleted.ends.keys())] += _unread_rows(deleted, known)
         closed = closed_windows(self._pipeline, state, topic)
         for id, one in new.items():
-            if not rows[id] and str(id) not in state.rows(POSITIONS + topic):
+            if not rows[id] and position_in(state, topic, id) is None:
                 continue  # A position would keep the steps from being rebuilt, although they lack nothing.
             lacks = {} if fate.deleted and not any(rows.values()) else closed
             after = replace(one, is_deleted=True, lost=one.lost + rows[id], closed=one.closed or lacks)
-            state.put(POSITIONS + topic, str(id), after.encode())
+            put_position(state, topic, id, after)
         count_missing(state, total := sum(rows.values()))
         self._statistics.counts[MISSING_ROWS] += total
         if fate.deleted:
@@ -150,9 +162,6 @@ class ReplacedTopics:
                 "start it again"
             )
 
-    def _first_needed(self, topic: str, shard: int, progress: Progress) -> int:
-        return min([progress.next, *needed_by_windows(self._pipeline, self._state, topic, shard).values()])
-
     async def _carry_over(self, topic: str, known: Mapping[int, Progress], restored: Sequence[FormerShard]) -> None:
         state, seen, floors = self._state, seen_of(self._state, topic), dict[int, int]()
         with suppress(SubscriptionNotFound):
@@ -164,13 +173,15 @@ class ReplacedTopics:
             own = sorted((one for one in restored if one.shard_id == shard), key=lambda one: one.shift)
             progress = merged([(known[one.former_id], one.shift) for one in own], floors.get(shard, 0))
             ends = [one.end_offset + one.shift if was_compacted else known[one.former_id].sparse_to for one in own]
-            state.put(POSITIONS + topic, str(shard), replace(progress, sparse_to=max(ends)).encode())
+            put_position(state, topic, shard, replace(progress, sparse_to=max(ends)))
             lost += progress.lost
             for step in steps_with_windows(self._pipeline, topic):
-                if not own[0].shift and (row := state.rows(WINDOWS + step.name).get(str(own[0].former_id))):
-                    state.put(WINDOWS + step.name, str(shard), row)
+                if not own[0].shift and (row := needed_row(state, step.name, own[0].former_id)):
+                    put_needed_row(state, step.name, shard, row)
+            for one in own:
+                move_deferred(state, topic, one.former_id, shard, one.shift)
         for former in formers:
-            state.put(POSITIONS + topic, str(former), None)
+            put_position(state, topic, former, None)
         note_seen(state, topic, floors, is_compacted=False)
         count_missing(state, -(returned := sum(known[id].lost for id in formers) - lost))
         returning = f", and processes its {returned:,} missing rows" if returned > 0 else ""

@@ -13,7 +13,6 @@ them when the topic deletes them, so the positions move past them without waitin
 cause counts as a loss.
 """
 
-import json
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
@@ -39,15 +38,25 @@ from magnetar.pipelines._runtime.recovery.repairs import (
     advice_on_windows,
     closed_windows,
     count_missing,
+    first_needed,
     needed_by_windows,
     steps_with_windows,
 )
 from magnetar.pipelines._runtime.rows import by_batch
 from magnetar.pipelines._runtime.steps import StepsOfRun
-from magnetar.pipelines._state.checkpoint import StateRow
 from magnetar.pipelines._state.cursors import describe_all_shards
-from magnetar.pipelines._state.progress import MISSED_MAX, Progress, count_within, note_seen, progress_in, seen_of
-from magnetar.pipelines._state.store import POSITIONS, WINDOWS, PipelineState, names_in
+from magnetar.pipelines._state.deferred_rows import pass_deferred
+from magnetar.pipelines._state.progress import (
+    MISSED_MAX,
+    Progress,
+    count_within,
+    note_seen,
+    progress_in,
+    put_position,
+    seen_of,
+)
+from magnetar.pipelines._state.store import PipelineState, names_in
+from magnetar.pipelines._state.windows import put_needed_row
 from magnetar.pipelines.pipeline import Pipeline
 
 SKIPPED = "{:,} rows were deleted, or skipped by a seek, before this pipeline read them"
@@ -99,10 +108,10 @@ class SkippedRows:
             for shard, floor in floors.items():
                 if shard in known or has_run:
                     unread = known[shard].next if shard in known else 0
-                    needed = [*needed_by_windows(self._pipeline, self._state, topic, shard).values()]
+                    needed = first_needed(self._pipeline, self._state, topic, shard, unread)
                     if shard in known and known[shard].first == unread:
-                        needed = []  # Windows have no row of the shard. They name offset 0 even in a child shard.
-                    found.append(await self._examine(topic, shard, min([unread, *needed]), unread, floor))
+                        needed = unread  # Windows have no row of the shard. They name offset 0 even in a child shard.
+                    found.append(await self._examine(topic, shard, needed, unread, floor))
             self.accept([one for one in found if one is not None], refills_windows=True)
             note_seen(self._state, topic, floors, is_compacted=topic in self._steps.compacted)
             self._checked |= {(topic, shard): floor for shard, floor in floors.items()}
@@ -180,24 +189,22 @@ class SkippedRows:
             if not rows:
                 moved = progress.at(max(floor, progress.next))
                 self._store(topic, shard, moved if progress.first < progress.next else replace(moved, first=moved.next))
-                for step, offset in needed_by_windows(self._pipeline, self._state, topic, shard).items():
-                    if refills_windows and unread <= offset < floor:
-                        self._refill_from(step, shard, floor)
+                for step, row in needed_by_windows(self._pipeline, self._state, topic, shard).items():
+                    if refills_windows and unread <= row.offset < floor:
+                        put_needed_row(self._state, step, shard, row._replace(offset=floor))
                 continue
             closed = closed_windows(self._pipeline, self._state, topic)
             self._store(topic, shard, progress.at(max(unread, progress.next)).after_loss(floor, rows, closed))
             self._steps.count_missing(rows)
-            for step, offset in needed_by_windows(self._pipeline, self._state, topic, shard).items():
-                if refills_windows and offset < floor:  # The next start must not count the rows again.
-                    self._refill_from(step, shard, floor)
+            if refills_windows:
+                pass_deferred(self._state, topic, shard, floor)
+            for step, row in needed_by_windows(self._pipeline, self._state, topic, shard).items():
+                if refills_windows and row.offset < floor:  # The next start must not count the rows again.
+                    put_needed_row(self._state, step, shard, row._replace(offset=floor))
         if missing := sum(one.rows for one in losses):
             self._report(SKIPPED.format(missing))
         for remedy in dict.fromkeys(one.remedy for one in losses if one.rows):
             self._report(remedy)
-
-    def _refill_from(self, step: str, shard: int, offset: int) -> None:
-        _, watermark = json.loads(self._state.rows(WINDOWS + step)[str(shard)].value)
-        self._state.put(WINDOWS + step, str(shard), StateRow(json.dumps([offset, watermark]).encode()))
 
     async def _aborted(self, topic: str, shard: int, offsets: range, *, only_first: bool = False) -> list[range]:
         """Does not ask about a compacted topic, in which no gap counts as a loss by itself."""
@@ -240,7 +247,7 @@ class SkippedRows:
         return following if seen is None else seen.floors.get(str(shard), 0)
 
     def _store(self, topic: str, shard: int, progress: Progress) -> None:
-        self._state.put(POSITIONS + topic, str(shard), progress.encode())
+        put_position(self._state, topic, shard, progress)
         self._steps.reload(topic, shard)
 
     async def _floors(self, topic: str) -> dict[int, int]:
@@ -255,7 +262,7 @@ class SkippedRows:
                 self._store(topic, shard, after := progress.moved_back(floor))
                 returned, closed = returned + progress.lost - after.lost, [*closed, progress.closed]
                 for step in steps_with_windows(self._pipeline, topic):  # It refills its windows from the floor.
-                    self._state.put(WINDOWS + step.name, str(shard), None)
+                    put_needed_row(self._state, step.name, shard, None)
             elif progress.done and shard in floors and not await self._has_rows_before_end(topic, shard, progress):
                 self._store(topic, shard, replace(progress.at(progress.done[-1][1]), time=0))
         if returned:
