@@ -46,6 +46,26 @@ async def test_a_schema_is_followed_from_before_its_first_table(shop):
     assert sorted(found) == ["log", "mirror", "t", "u"]
 
 
+async def test_an_excluded_table_and_its_partitions_stay_excluded_under_other_names(shop):
+    async def mirrored(*tables, **options):
+        await shop.mirror(f"{shop.name}.*", *tables, **options).run(wait=False)
+        topics = await shop.client.admin.topics.list()
+        return sorted(one.rpartition(".")[2] for one in topics if f"/{shop.name}.{shop.name}." in one)
+
+    shop.sql(
+        "CREATE TABLE items (id int PRIMARY KEY); CREATE TABLE sessions (id int PRIMARY KEY) PARTITION BY LIST (id)"
+    )
+    shop.sql("CREATE TABLE part PARTITION OF sessions DEFAULT; INSERT INTO sessions VALUES (1)")
+    assert await mirrored(exclude_tables=["sessions"]) == ["items"]
+    shop.sql("ALTER TABLE sessions DETACH PARTITION part; ALTER TABLE sessions RENAME TO former")
+    shop.sql("CREATE TABLE sessions (id int PRIMARY KEY)")
+    assert await mirrored(exclude_tables=["sessions"]) == ["items"]
+    assert reported(shop, ".former stays excluded")
+    shop.sql("ALTER TABLE sessions RENAME TO second")
+    assert await mirrored() == ["items"]
+    assert await mirrored("second") == ["items", "second"]
+
+
 @pytest.mark.parametrize("trigger", ["ENABLE", "DISABLE"])
 async def test_a_table_of_a_schema_that_loses_its_key_stays_writable_and_returns(shop, trigger):
     create(shop)

@@ -42,6 +42,18 @@ SELECT format('%%I.%%I', nspname, relname) FROM pg_class c JOIN pg_namespace n O
 WHERE c.oid = to_regclass(%(name)s)
 """
 
+WITH_PARTITIONS = """
+SELECT c.oid::int8, format('%%I.%%I', nspname, relname), matched
+FROM unnest(%(oids)s::int8[], %(names)s::text[], %(matched)s::text[]) known(id, name, matched),
+  LATERAL (SELECT CASE WHEN id = 0 THEN to_regclass(name)::oid ELSE id::oid END) found(root),
+  LATERAL (WITH RECURSIVE parts(part) AS (
+    SELECT root UNION SELECT inhrelid FROM parts JOIN pg_inherits ON inhparent = part
+      JOIN pg_class p ON p.oid = inhrelid WHERE p.relispartition
+  ) SELECT part FROM parts) tree
+  JOIN pg_class c ON c.oid = part JOIN pg_namespace n ON n.oid = relnamespace
+"""
+"""Returns the current fields of each `ExcludedTable` that still exists, and those of its partitions."""
+
 SCHEMA_TABLES = """
 SELECT format('%%I.%%I', nspname, relname),
   p.oid IS NULL OR (pg_has_role(pubowner, 'usage') AND pg_has_role(relowner, 'usage')) OR puballtables

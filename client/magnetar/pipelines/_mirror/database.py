@@ -11,6 +11,7 @@ import psycopg
 from psycopg.conninfo import conninfo_to_dict
 
 from magnetar.pipelines._mirror import catalog, write_guard
+from magnetar.pipelines._mirror.exclusions import ExcludedTable
 from magnetar.pipelines._mirror.giving_way import transaction_that_gives_way
 from magnetar.pipelines._mirror.pgoutput import TOKEN_PREFIX, Values, lsn_of
 from magnetar.pipelines._mirror.requirements import (
@@ -147,6 +148,14 @@ class Database:
     async def table_name(self, name: str) -> str:
         """Returns the name of a table as `Table.name` has it, or an empty string if the table does not exist."""
         return "".join(full for (full,) in await self._named(catalog.TABLE_NAME, name))
+
+    async def followed(self, tables: Sequence[ExcludedTable]) -> list[ExcludedTable]:
+        """Returns those of the tables that exist, and their partitions, with their current ids and names."""
+        if not tables:
+            return []
+        oids, names, matched = map(list, zip(*tables, strict=True))
+        rows = await self._rows(catalog.WITH_PARTITIONS, oids=oids, names=names, matched=matched)
+        return sorted({ExcludedTable(*row) for row in rows})
 
     async def tables_in(self, schemas: Sequence[str]) -> list[tuple[str, bool]]:
         """Returns the result of `catalog.SCHEMA_TABLES`. Raises MirrorFailed if a schema does not exist."""

@@ -1,4 +1,4 @@
-"""The columns that a mirror leaves out of its topics.
+"""The columns and tables that a mirror leaves out of its topics.
 
 A published value cannot be taken back, so every doubt is decided against publishing:
 
@@ -8,6 +8,7 @@ A published value cannot be taken back, so every doubt is decided against publis
 - If a table no longer has the column under any known name or number, the mirror stops.
 - A name without quotes matches both as it was typed and in lower case. If it matches nothing, but resembles the name of
   a published column, the mirror stops.
+- An excluded table that is renamed, or a partition that is detached from it, stays excluded until an option names it.
 
 Pure: this module does no I/O.
 """
@@ -19,6 +20,20 @@ from magnetar.pipelines._mirror.similar_names import is_similar, typed_parts
 from magnetar.pipelines._mirror.tables import Table
 
 ANY_TABLE = "*."
+
+
+class ExcludedTable(NamedTuple):
+    """A table that `--exclude-table` has matched, or a partition of one.
+
+    Attributes:
+        oid: Its id, or 0 in another database, where only `name` identifies it.
+        name: Its name when it was last seen.
+        matched: The name that the option has matched.
+    """
+
+    oid: int
+    name: str
+    matched: str
 
 
 class Exclusion(NamedTuple):

@@ -7,8 +7,10 @@ from dataclasses import dataclass, field
 
 from magnetar.client import Client
 from magnetar.pipelines._mirror.database import Database, FoundTable, open_connection
+from magnetar.pipelines._mirror.exclusions import ExcludedTable
 from magnetar.pipelines._mirror.selection import Selection
 from magnetar.pipelines._mirror.state import MirrorFailed
+from magnetar.pipelines._mirror.topics import StateTopic
 
 SLOT_PREFIX = "magnetar_"
 
@@ -51,6 +53,7 @@ class MirrorRun:
     confirmed_at: float | None = None
     snapshots: int = 0
     skipped: int = 0
+    excluded_tables: list[ExcludedTable] = field(default_factory=list)
     created: Created = field(default_factory=Created)
     _notices: set[str] = field(default_factory=set)
 
@@ -76,7 +79,11 @@ class MirrorRun:
 
     async def check(self, database: Database) -> dict[str, FoundTable]:
         """Checks the server and the tables, and returns the tables by topic. Raises MagnetarError or psycopg.Error."""
-        server, found, slot = await database.check(), await self.find_tables(database), await database.slot()
+        server = await database.check()
+        if self.selection.schemas:
+            stored = await StateTopic(self.client, self.state_topic).load()
+            self.excluded_tables = stored.excluded_tables_in(await database.identity())
+        found, slot = await self.find_tables(database), await database.slot()
         if slot is not None and not slot.is_here:
             raise MirrorFailed(f"the slot {self.slot} belongs to another database or program: choose another name")
         if slot is None:
@@ -86,7 +93,7 @@ class MirrorRun:
 
     async def find_tables(self, database: Database) -> dict[str, FoundTable]:
         """Returns the tables by topic, and reports those that cannot be mirrored. Raises MagnetarError."""
-        found = await self.selection.find(database)
-        self.skipped = len(found.skipped)
+        found = await self.selection.find(database, self.excluded_tables)
+        self.skipped, self.excluded_tables = len(found.skipped), found.excluded
         self.report_once(found.notices)
         return found.tables

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from magnetar.client import InvalidArgument
 from magnetar.client._tooling.values import full_topic
 from magnetar.pipelines._mirror.database import Database, FoundTable, NoSuchTable, TableRefused
-from magnetar.pipelines._mirror.exclusions import ANY_TABLE, Exclusion, excluded_numbers, followed
+from magnetar.pipelines._mirror.exclusions import ANY_TABLE, ExcludedTable, Exclusion, excluded_numbers, followed
 from magnetar.pipelines._mirror.similar_names import is_similar, typed_parts
 from magnetar.pipelines._mirror.state import MirrorFailed
 from magnetar.pipelines._mirror.tables import Table
@@ -30,6 +30,7 @@ class Selected(NamedTuple):
     tables: dict[str, FoundTable]
     skipped: dict[str, str]
     notices: list[str]
+    excluded: list[ExcludedTable]
 
 
 class Selection(NamedTuple):
@@ -45,9 +46,9 @@ class Selection(NamedTuple):
     def schemas(self) -> list[str]:
         return [one.removesuffix(_ALL_TABLES) for one in self.tables if one.endswith(_ALL_TABLES)]
 
-    async def find(self, database: Database) -> Selected:
+    async def find(self, database: Database, known: Sequence[ExcludedTable]) -> Selected:
         """Returns the current tables. Raises MirrorFailed or InvalidArgument if a named table cannot be mirrored."""
-        found = Selected({}, {}, [])
+        found = Selected({}, {}, [], [])
         for name in (one for one in self.tables if not one.endswith(_ALL_TABLES)):
             one = await database.table(name)
             if (other := found.tables.setdefault(self._topic(one), one).table).oid != one.table.oid:
@@ -61,6 +62,11 @@ class Selection(NamedTuple):
         named, left_out = {one.table.name for one in found.tables.values()}, set[str]().union(*excluded.values())
         if both := named & left_out:
             raise InvalidArgument(f"a table is both named and excluded: remove one option (table=`{min(both)}`)")
+        renamed = [one for one in await database.followed(known) if one.name not in (one.matched, *named)]
+        found.excluded.extend(await database.followed([*renamed, *(ExcludedTable(0, one, one) for one in left_out)]))
+        for one in (one for one in renamed if one.name in listed and one.name not in left_out):
+            found.notices.append(f"{one.name} stays excluded, as {one.matched} was: to mirror it, pass it to --table")
+        left_out |= {one.name for one in (*renamed, *found.excluded)}
         for name, may_publish in listed.items():
             if name in named or name in left_out or name.endswith(_OUTBOX):
                 continue

@@ -97,6 +97,7 @@ class MirrorSession:
         await self._store.open(self._stack, created.topics)
         self._state = await self._store.load()
         await self._check_slot(identity)
+        self._note_excluded_tables()
         self._state.exclusions = await run.selection.exclusions(self._database, self._state.exclusions, tables)
         run.report_once(run.selection.notices(self._state.exclusions, tables))
         for name, one in found.items():
@@ -151,6 +152,7 @@ class MirrorSession:
         if run.resnapshots or not state.tables:
             self._state = MirrorState(identity, slot.confirmed_lsn if slot else 0)
             self._state.exclusions = state.exclusions_in(identity)
+            self._state.excluded_tables = state.excluded_tables_in(identity)
             await self._store.save(self._state)
             if slot is not None and (run.resnapshots or slot.is_lost):
                 await self._database.drop_slot()
@@ -229,6 +231,12 @@ class MirrorSession:
                 is_new = topic.has_message_from(former.snapshot_offset)
                 writer.position = max(Position(former.snapshot_lsn), (is_new and topic.last_position) or Position(0))
         await self._store.save(self._state)
+
+    def _note_excluded_tables(self) -> bool:
+        """Returns whether they have changed. A run without whole schemas keeps them for a later one."""
+        known = self._state.excluded_tables
+        self._state.excluded_tables = self._run.excluded_tables if self._run.selection.schemas else known
+        return self._state.excluded_tables != known
 
     def _excluding(self, table: Table) -> Table:
         self._state.exclusions, table = excluding(self._state.exclusions, table)
@@ -343,6 +351,8 @@ class MirrorSession:
 
     async def _adopt_definitions(self) -> None:
         found = await self._run.find_tables(self._database)
+        if self._note_excluded_tables():
+            await self._store.save(self._state)
         if found.keys() != {one.topic.name for one in self._writers.values()}:
             raise Restart
         for writer in self._writers.values():

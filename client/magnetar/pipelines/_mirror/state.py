@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from magnetar.client.errors import MagnetarError
-from magnetar.pipelines._mirror.exclusions import Exclusion
+from magnetar.pipelines._mirror.exclusions import ExcludedTable, Exclusion
 from magnetar.pipelines._mirror.pgoutput import Begin, lsn_of, lsn_text
 from magnetar.pipelines._mirror.tables import Table
 
@@ -92,6 +92,7 @@ class MirrorState:
         exclusions: The columns that the topics must not get. They are stored before any row of their tables is sent.
         shards: The shard of each table's topic. Another one means that the topic was deleted or restored. Versions that
             do not know this field ignore it.
+        excluded_tables: They are stored before any snapshot. Versions that do not know this field ignore it.
     """
 
     database: str = ""
@@ -101,6 +102,10 @@ class MirrorState:
     slot_lsns: list[int] = field(default_factory=list)
     exclusions: list[Exclusion] = field(default_factory=list)
     shards: dict[str, int] = field(default_factory=dict)
+    excluded_tables: list[ExcludedTable] = field(default_factory=list)
+
+    def excluded_tables_in(self, database: str) -> list[ExcludedTable]:
+        return [one if database == self.database else one._replace(oid=0) for one in self.excluded_tables]
 
     def exclusions_in(self, database: str) -> list[Exclusion]:
         """Returns the exclusions for a database, in which the ids of another database have no meaning."""
@@ -125,6 +130,7 @@ class MirrorState:
         stored |= {"landmark": self.landmark} if self.landmark else {}
         stored |= {"slot_lsns": self.slot_lsns} if self.slot_lsns else {}
         stored |= {"shards": self.shards} if self.shards else {}
+        stored |= {"excluded_tables": self.excluded_tables} if self.excluded_tables else {}
         if histories := {topic: one.table.history for topic, one in self.tables.items() if one.table.history}:
             stored["histories"] = histories  # Earlier versions ignore a new key, but not a longer table.
         excluded = {topic: sorted(one.table.excluded) for topic, one in self.tables.items() if one.table.excluded}
@@ -147,4 +153,5 @@ class MirrorState:
         landmark = Landmark(*found["landmark"]) if "landmark" in found else None
         exclusions = list(map(Exclusion.from_stored, found.get("exclusions", ())))
         slot_lsns, shards = found.get("slot_lsns", []), found.get("shards", {})
-        return cls(found["database"], found["confirmed_lsn"], tables, landmark, slot_lsns, exclusions, shards)
+        left_out = [ExcludedTable(*one) for one in found.get("excluded_tables", ())]
+        return cls(found["database"], found["confirmed_lsn"], tables, landmark, slot_lsns, exclusions, shards, left_out)
