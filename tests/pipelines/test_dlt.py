@@ -49,6 +49,16 @@ def test_a_source_that_yields_arrow_tables_fills_a_topic(server, dlt):
     ]
 
 
+def test_a_load_that_would_replace_rows_is_refused_instead_of_appending_them(server, dlt):
+    from magnetar.pipelines.dlt import topics
+
+    pipeline = dlt.pipeline("replacing", destination=topics("replacing-", servers=server))
+    pipeline.run([{"id": 7}], table_name="t")
+    with pytest.raises(Exception, match="cannot take back its rows"):
+        pipeline.run([{"id": 8}], table_name="t", write_disposition="replace")
+    assert stored(server, "replacing-t") == [(None, {"id": 7})]
+
+
 def test_nested_values_stay_nested_in_a_load_of_parquet_files(server, dlt):
     from magnetar.pipelines.dlt import topics
 

@@ -49,7 +49,8 @@ def topics(prefix: str = "", **connection: Any) -> Any:
 
     The value of the primary key becomes the message key. A load that is repeated after a crash stores no duplicates.
 
-    That holds for 7 days, because brokers remember sequence numbers for that long.
+    That holds for 7 days, because brokers remember sequence numbers for that long. A topic cannot take back its rows,
+    so `write_disposition="replace"` fails the load.
 
     A decimal is published as a JSON string if a double would round it. So are NaN and infinity in an Arrow table.
 
@@ -152,6 +153,8 @@ def _publish(file: Path, table: Mapping[str, Any], prefix: str, connection: Mapp
     own producer, and each row uses its position in the file as its sequence number, so that the brokers drop
     duplicates.
     """
+    if table.get("write_disposition") == "replace":
+        raise InvalidArgument('a topic cannot take back its rows: use write_disposition="merge" or "append"')
     load = file.parent.parent.name
     producer_name = f"dlt-{load}-{ParsedLoadJobFileName.parse(file.name).file_id}"
     keys = [name for name, column in table["columns"].items() if column.get("primary_key")]
