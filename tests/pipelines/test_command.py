@@ -1,7 +1,9 @@
 """`magnetar run` reads a file that its user wrote."""
 
+import multiprocessing
 import re
 import sys
+from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -50,3 +52,12 @@ def test_a_file_may_have_dataclasses_and_import_its_neighbours():
         + "@dataclass\nclass Click:\n    user: int\n"
     )
     assert load_pipeline(Path("steps.py")).name == "p"
+
+
+@pytest.mark.slow
+def test_a_process_pool_finds_the_functions_of_the_file():
+    text = "from magnetar.pipelines import Pipeline\npipeline = Pipeline('p')\ndef place():\n    return __file__\n"
+    (file := Path("my.pool.py")).write_text(text)
+    load_pipeline(file)
+    with ProcessPoolExecutor(1, mp_context=multiprocessing.get_context("spawn")) as pool:
+        assert pool.submit(sys.modules[MODULE].place).result() == str(Path.cwd() / file)

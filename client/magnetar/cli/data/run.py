@@ -1,12 +1,15 @@
 """`magnetar run`: runs the pipeline of a file."""
 
 import asyncio
+import atexit
 import errno
 import importlib.util
 import json
 import os
+import shutil
 import signal
 import sys
+import tempfile
 import traceback
 from contextlib import suppress
 from pathlib import Path
@@ -218,6 +221,16 @@ async def _sample(client: Client, pipeline: Pipeline, start: Position | None, co
     return found[:count]
 
 
+def _make_importable(source: str) -> None:
+    """Lets the children of a process pool import the file, by whose module name they look up its functions."""
+    with suppress(OSError):  # Without a temporary folder, only forked children work.
+        folder = Path(tempfile.mkdtemp(prefix="magnetar-module-"))
+        atexit.register(shutil.rmtree, folder, ignore_errors=True)
+        loader = f"__file__ = {source!a}\nwith open(__file__, 'rb') as _file:\n"
+        (folder / f"{MODULE}.py").write_text(f"{loader}    exec(compile(_file.read(), __file__, 'exec'))\n")
+        sys.path.insert(1, str(folder))
+
+
 def load_pipeline(file: Path) -> Pipeline:
     """Returns the pipeline that the file defines as a global variable. Raises CommandFailed."""
     try:
@@ -234,6 +247,7 @@ def load_pipeline(file: Path) -> Pipeline:
         raise CommandFailed(f"this is not a Python file: {file}", EXIT_USAGE)
     module = sys.modules[MODULE] = importlib.util.module_from_spec(spec)
     sys.path.insert(0, os.path.dirname(source))
+    _make_importable(source)
     try:
         spec.loader.exec_module(module)
     except Exception as error:
