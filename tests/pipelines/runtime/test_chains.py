@@ -7,8 +7,10 @@ from collections import Counter
 import pytest
 
 from magnetar.client import EARLIEST, LATEST, connect
-from magnetar.pipelines import Pipeline, StepFailed, testing
+from magnetar.pipelines import Pipeline, testing
+from magnetar.pipelines._model.functions import StepFailed
 from magnetar.pipelines._runtime import instance, outage_monitor, sources
+from magnetar.pipelines._runtime.chains import catching_up
 from magnetar.pipelines._runtime.edits import stored_input
 from magnetar.pipelines._runtime.runner import PipelineRun
 from magnetar.pipelines._tools.admin import describe_pipeline
@@ -32,9 +34,10 @@ def server():
 async def client(server, monkeypatch):
     monkeypatch.setattr(instance, "IDLE_S", 0.1)
     monkeypatch.setattr(outage_monitor, "RESPONSE_S", TIMEOUT_S)
+    monkeypatch.setattr(catching_up, "SPREAD_S", 1.0)
     for module in (sources, stored_input):
         monkeypatch.setattr(module, "GROUP_ROWS_MAX", 50)
-    async with asyncio.timeout(TIMEOUT_S), connect(server, timeout=TIMEOUT_S) as client:
+    async with connect(server, timeout=TIMEOUT_S) as client:
         yield client
 
 

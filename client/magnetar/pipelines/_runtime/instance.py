@@ -584,7 +584,7 @@ class PipelineInstance:
             ends = await self._sources.confirmed_ends(self._pipeline.topics)
             self._steps.input_ended(ends.keys(), (await self._sources.still_expected(ends)).keys())
             await self.close_windows()
-            await self._catch_up.continue_steps()
+            await self._catch_up.continue_steps(waits=True)
 
     async def _commit_and_publish(self) -> None:
         await self._commit()

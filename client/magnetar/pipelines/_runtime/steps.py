@@ -140,6 +140,10 @@ class StepsOfRun:
         positions = (one for topic in topics for one in positions_in(self._state, topic).values() if one.processed)
         return max((one.time or math.inf for one in positions), default=math.inf)
 
+    def open_shards(self, topics: Collection[str]) -> int:
+        """Counts the shards of these topics that may still deliver rows."""
+        return sum(not one.finished for topic in topics for one in self._received.get(topic, {}).values())
+
     def deferred_rows(self) -> int:
         """Returns about how many processed rows a join still needs, as of the last `save`."""
         return sum(max(0, self.next_in(*shard) - first) for shard, first in self._first_deferred.items())

@@ -15,11 +15,14 @@ A step reads only the results of earlier steps, so the recursion ends.
 """
 
 import math
+import time
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import aclosing
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Protocol
 
 from magnetar.client import Message
+from magnetar.pipelines._model.event_time import SECOND_US
 from magnetar.pipelines._model.functions import InputRow
 from magnetar.pipelines._model.steps import SqlStep
 from magnetar.pipelines._runtime.chains.upstream import deferred_joins, upstream
@@ -33,9 +36,14 @@ from magnetar.pipelines._runtime.steps import StepsOfRun
 from magnetar.pipelines._state.deferred_rows import deferred_offsets, steps_with_deferred_rows
 from magnetar.pipelines._state.store import PipelineState
 from magnetar.pipelines.pipeline import Pipeline
+from magnetar.runtime.clock import wall_clock_us
 
 if TYPE_CHECKING:
     from magnetar.pipelines._sql.window_steps import WindowStep
+
+
+SPREAD_S = 10.0
+"""How much later than one shard another may store rows that were sent together. Windows allow an idle shard as long."""
 
 
 class Worker(Protocol):
@@ -54,19 +62,20 @@ class Worker(Protocol):
     async def close_windows(self) -> None: ...
 
 
-class Barrier(NamedTuple):
-    """What the windows of a step wait for.
+@dataclass(slots=True)
+class Barrier:
+    """What the windows of a step wait for. A shard upstream passes it by reaching either `published_us` or its end.
 
     Attributes:
-        limit_us: The time up to which they are due.
-        ends: The end offsets that the shards upstream had at that moment, without the pipeline's own topics.
-        published_us: The latest publish time of the stream rows behind the limit. A shard that has reached it can have
-            only late rows for those windows, so a backlog need not be read to its end.
+        limit_us: The time up to which the windows are due.
+        published_us: The publish time after which a shard can have only late rows for them.
+        ends_at: The monotonic time at which the end offsets are fetched.
     """
 
     limit_us: int
-    ends: Mapping[TopicShard, int]
     published_us: float
+    ends_at: float
+    ends: Mapping[TopicShard, int] | None = None
 
 
 class CatchUp:
@@ -101,10 +110,14 @@ class CatchUp:
         tables = {one.topic for step in joins if not topics.isdisjoint(step.topics) for one in step.tables}
         await self._settle(sorted(tables & self._from_tables), set())
 
-    async def continue_steps(self) -> None:
-        """Runs the joins and closes the windows that wait. All received messages must have been processed."""
-        for step in self._pipeline.queries:
-            await self._continue(step)
+    async def continue_steps(self, *, waits: bool = False) -> None:
+        """Runs the joins and closes the windows that wait. All received messages must have been processed.
+
+        Args:
+            waits: Whether to wait for the barriers, because the run is about to end.
+        """
+        for step in self._pipeline.queries if self._own else ():
+            await self._continue(step, waits=waits)
 
     async def has_unread_results(self) -> bool:
         """Returns whether a step has yet to process the results of another, or rows that wait for them."""
@@ -115,11 +128,11 @@ class CatchUp:
             await self._sources.still_expected(await self._sources.confirmed_ends(sorted(self._own)))
         )
 
-    async def _continue(self, step: SqlStep) -> None:
+    async def _continue(self, step: SqlStep, *, waits: bool = False) -> None:
         await self._join(step)
         if (windows := self._windows.get(step.name)) is not None:
             for _ in range(2):  # The first barrier may be an old one.
-                await self._close(windows)
+                await self._close(windows, waits=waits)
 
     async def _settle(self, topics: Collection[str], settled: set[str]) -> None:
         """Settles those of the topics that are not in `settled`, and adds them to it."""
@@ -132,19 +145,23 @@ class CatchUp:
                     await self._continue(step)
             if topic in self._own:
                 await self._publishing.arrived()
-            ends = await self._sources.confirmed_ends([topic])
-            while not self._options.stopping and (ends := self._sources.unreached(ends)):
-                before = [self._steps.next_in(*shard) for shard in ends]
-                await self._worker.read_more(topic)
-                if before == [self._steps.next_in(*shard) for shard in ends]:
-                    await self._worker.pass_gaps()
-                    ends = await self._sources.still_expected(ends)
+            await self._read_to(await self._sources.confirmed_ends([topic]))
+
+    async def _read_to(self, ends: Mapping[TopicShard, int]) -> None:
+        while not self._options.stopping and (ends := self._sources.unreached(ends)):
+            before = [self._steps.next_in(*shard) for shard in ends]
+            await self._worker.read_more(min(ends)[0])
+            if before == [self._steps.next_in(*shard) for shard in ends]:
+                await self._worker.pass_gaps()
+                ends = await self._sources.still_expected(ends)
 
     async def _join(self, step: SqlStep) -> None:
         """Passes its deferred rows to a join. Rows that arrive meanwhile may need newer table rows, and stay."""
         if not (deferred := deferred_offsets(self._state, step.name)):
             return
         await self._settle([one.topic for one in step.tables], set())
+        if self._options.stopping:
+            return
         for topic, shards in deferred.items():
             for at in range(max(map(len, shards.values()))):
                 offsets = {shard: range(*some[at]) for shard, some in shards.items() if at < len(some)}
@@ -156,29 +173,48 @@ class CatchUp:
                         await self._worker.run_deferred(step, topic, rows, ends)
                 await self._worker.run_deferred(step, topic, (), {shard: one.stop for shard, one in offsets.items()})
 
-    async def _close(self, windows: WindowStep) -> None:
+    async def _close(self, windows: WindowStep, *, waits: bool = False) -> None:
         """Sets a barrier if windows are due, and closes them if the shards upstream have passed it."""
         name, external = windows.step.name, upstream(self._pipeline, windows.step.topics) - self._own
         streams = external - {*self._pipeline.tables}
-        if name not in self._barriers:
-            limit_us, is_open = self._due(windows), windows.windows.is_open or windows.marks.has_open_windows
-            if not is_open or limit_us <= max(windows.marks.settled_us, windows.marks.closed_us):
-                return
-            # An idle shard lets the time advance without rows, although its step may only be behind.
-            is_idle = windows.marks.has_idle_shard(self._sources.ends_known_at)
-            published_us = math.inf if is_idle else self._steps.newest_published(streams)
-            self._barriers[name] = Barrier(limit_us, await self._sources.confirmed_ends(sorted(external)), published_us)
-        limit_us, ends, published_us = self._barriers[name]
+        if (barrier := self._barriers.get(name) or self._barrier(windows, streams)) is None:
+            return
+        self._barriers[name] = barrier
+        while waits and not self._options.stopping and time.monotonic() < barrier.ends_at:
+            await self._worker.read_more(windows.step.streams[0].topic)
+        if time.monotonic() < barrier.ends_at:
+            return
+        if barrier.ends is None:
+            barrier.ends = await self._sources.confirmed_ends(sorted(external))
         behind = {
             shard: end
-            for shard, end in ends.items()
-            if shard[0] not in streams or self._steps.progress(*shard).time < published_us
+            for shard, end in barrier.ends.items()
+            if waits or shard[0] not in streams or self._steps.progress(*shard).time < barrier.published_us
         }
-        if not await self._sources.still_expected(behind):
-            await self._settle(windows.step.topics, external)
-            del self._barriers[name]
-            windows.marks.settled_us = limit_us
-            await self._worker.close_windows()
+        if waits:
+            await self._read_to(behind)
+        elif await self._sources.still_expected(behind):
+            return
+        await self._settle(windows.step.topics, external)
+        if self._options.stopping:
+            return
+        del self._barriers[name]
+        windows.marks.settled_us = barrier.limit_us
+        await self._worker.close_windows()
+
+    def _barrier(self, windows: WindowStep, streams: Collection[str]) -> Barrier | None:
+        marks, limit_us = windows.marks, self._due(windows)
+        if limit_us <= max(marks.settled_us, marks.closed_us) or not (
+            windows.windows.is_open or marks.has_open_windows
+        ):
+            return None
+        spread_s = SPREAD_S if self._steps.open_shards(streams) > 1 else 0.0
+        published_us = self._steps.newest_published(streams) + spread_s * SECOND_US
+        ends_at = time.monotonic() + min(spread_s, (published_us - wall_clock_us()) / SECOND_US)
+        # An idle shard lets the time advance without rows, although the step that writes it may only be behind.
+        return Barrier(
+            limit_us, math.inf if marks.has_idle_shard(self._sources.ends_known_at) else published_us, ends_at
+        )
 
     def _due(self, windows: WindowStep) -> int:
         """Returns the time up to which windows are due, and the open windows of earlier steps can add no rows."""
