@@ -11,8 +11,9 @@ from magnetar.pipelines._runtime.recovery.repairs import InputChanged
 from magnetar.pipelines._runtime.rows import first_rows
 from magnetar.pipelines._state.checkpoint import StateRow
 from magnetar.pipelines._state.outbox import is_sink, last_number
+from magnetar.pipelines._state.progress import has_read
 from magnetar.pipelines._state.step_records import step_records
-from magnetar.pipelines._state.store import PIPELINE, POSITIONS, PipelineState
+from magnetar.pipelines._state.store import PIPELINE, PipelineState
 from magnetar.pipelines.pipeline import Pipeline
 
 KINDS = "input-kinds"
@@ -44,7 +45,7 @@ class InputKinds:
         read = [topic for step in pipeline.queries for topic in step.topics]
         read += [step.topic for step in pipeline.functions if step.target in pipeline._own_topics]
         for topic in dict.fromkeys(read):
-            is_known = stored.get(topic) or (stored.get(topic) is False and state.rows(POSITIONS + topic))
+            is_known = stored.get(topic) or (stored.get(topic) is False and has_read(state, topic))
             self._kinds[topic] = stored[topic] if is_known else await is_table(self._client, topic)
         pipeline._plan_with([topic for topic, kind in self._kinds.items() if kind])
 

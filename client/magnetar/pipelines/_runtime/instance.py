@@ -41,6 +41,7 @@ from magnetar.pipelines._runtime.removed_steps import (
 )
 from magnetar.pipelines._runtime.replaced_rows import ReplacedRows, RowWasReplaced, only_newest_matters
 from magnetar.pipelines._runtime.restores import date_positions, skip_used_numbers
+from magnetar.pipelines._runtime.rows import by_batch
 from magnetar.pipelines._runtime.run_state import Role, RunOptions, RunStatistics
 from magnetar.pipelines._runtime.sources import PipelineSources
 from magnetar.pipelines._runtime.stale_inputs import StaleInputs
