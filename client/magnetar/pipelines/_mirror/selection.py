@@ -64,8 +64,8 @@ class Selection(NamedTuple):
             raise InvalidArgument(f"a table is both named and excluded: remove one option (table=`{min(both)}`)")
         renamed = [one for one in await database.followed(known) if one.name not in (one.matched, *named)]
         found.excluded.extend(await database.followed([*renamed, *(ExcludedTable(0, one, one) for one in left_out)]))
-        for one in (one for one in renamed if one.name in listed and one.name not in left_out):
-            found.notices.append(f"{one.name} stays excluded, as {one.matched} was: to mirror it, pass it to --table")
+        for name, matched in (one[1:] for one in renamed if one.name in listed and one.name not in left_out):
+            found.notices.append(f"{name} stays excluded, as {matched} was: to mirror it, pass it to --table")
         left_out |= {one.name for one in (*renamed, *found.excluded)}
         for name, may_publish in listed.items():
             if name in named or name in left_out or name.endswith(_OUTBOX):

@@ -76,9 +76,9 @@ class DryRun:
         if self._queries and topic in self._queries.topics:
             self._layout(topic, {row.shard for row in rows})
             found += self._query(topic, rows, self._deferred)
-            for step in self._pipeline.queries:
-                if step.name in self._deferred and any(one.topic == topic for one in step.streams):
-                    self._deferred[step.name].append((topic, rows))
+            for query in self._pipeline.queries:
+                if query.name in self._deferred and any(one.topic == topic for one in query.streams):
+                    self._deferred[query.name].append((topic, rows))
         return self._passed_on(found)
 
     def _query(self, topic: str, rows: Sequence[InputRow], without: Collection[str]) -> list[tuple[str, StepResult]]:
