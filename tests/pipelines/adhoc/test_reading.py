@@ -159,10 +159,10 @@ def test_a_table_has_the_same_rows_before_and_after_compaction(client, topic):
     with client.producer(topic) as producer:
         producer.delete("0")
     query, expected = f"FROM {topic} ORDER BY n", [(97, None), (98, None), (99, True)]
-    assert rows_of(client, query, tables=[topic]) == expected
+    assert rows_of(client, query) == expected
     assert rows_of(client, f"SELECT t FROM {topic} t WHERE new", tables=[topic]) == [({"n": 99, "new": True},)]
-    assert read_table(topic, by_key=True, message_columns=True, client=client).shape == (3, 7)
-    assert read_table(topic, client=client).num_rows == 100
+    assert read_table(topic, message_columns=True, client=client).shape == (3, 7)
+    assert read_table(topic, by_key=False, client=client).num_rows == 100
     client.admin.topics.compact(topic, wait=True)
     assert rows_of(client, query, tables=[topic]) == rows_of(client, query) == expected
 

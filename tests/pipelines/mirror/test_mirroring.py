@@ -294,7 +294,7 @@ async def test_each_type_arrives_exactly_in_a_snapshot_and_in_a_change(shop, ser
     shop.sql(f"INSERT INTO t VALUES (2, {values})", "INSERT INTO t VALUES (3)")
     await mirror.run(wait=False)
     with sync.connect(server) as client:
-        rows = [list(row.values())[1:] for row in read_table(shop.topic, client=client).to_pylist()]
+        rows = [list(row.values())[1:] for row in read_table(shop.topic, by_key=False, client=client).to_pylist()]
     assert rows == [[value for _, _, value in TYPES]] * 2 + [[None] * len(TYPES)]
 
 

@@ -144,6 +144,12 @@ async def test_a_connector_that_has_fallen_silent_is_noticed_after_a_restart(cop
         ] * expected
 
 
+async def test_a_copy_deletes_a_row_that_no_longer_matches(copy):
+    query = "SELECT id, n FROM t WHERE n > 0"
+    assert await copy(('{"id":1}', ROW), query=query) == [(1, 5)]
+    assert await copy(('{"id":1}', json.dumps(json.loads(ROW) | {"n": 0}).encode()), query=query) == []
+
+
 async def test_a_step_that_is_no_copy_passes_all_notices(copy):
     assert await copy(*HISTORY, notice("stop x gone", 30, 4), row(2, 1, 5), key=None) == [(1, 5), (2, 5)]
 
@@ -159,9 +165,9 @@ def test_an_ad_hoc_query_skips_heartbeats_and_refuses_a_table_that_is_out_of_dat
     with sync.connect(address) as client, client.producer("adhoc") as producer:
         for key, payload, headers in [*HISTORY, notice("stop x a partition was truncated", 30, 4)]:
             producer.send(payload, key=key, properties=headers)
-        assert read_sql("SELECT _deleted FROM adhoc", client=client).to_pydict() == {"_deleted": [False]}
+        assert read_sql("SELECT _deleted FROM adhoc", streams="adhoc", client=client)["_deleted"].to_pylist() == [False]
         with pytest.raises(MagnetarError, match="was truncated"):
-            read_table("adhoc", by_key=True, client=client)
+            read_table("adhoc", client=client)
 
 
 async def test_a_generated_column_that_only_snapshots_have_does_not_become_null(copy):

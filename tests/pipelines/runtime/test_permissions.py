@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from magnetar.client import EARLIEST, LATEST, NotAuthorized
+from magnetar.client import EARLIEST, LATEST, InvalidArgument, NotAuthorized
 from magnetar.pipelines import Pipeline
 from magnetar.pipelines._runtime.runner import PipelineRun
 from magnetar.pipelines._tools.admin import reset_pipeline
@@ -31,6 +31,7 @@ class Team:
 
     async def run(self, query, **options):
         pipeline = Pipeline("shop")
+        pipeline.stream("prices")
         if "items" in query:
             pipeline.table("items")
         pipeline.sql(query, to="out", **options)
@@ -69,6 +70,8 @@ async def team(shared):
 
 
 async def test_a_pipeline_is_edited_and_reset_without_administering_its_input(team):
+    with pytest.raises(InvalidArgument, match="let an administrator run `magnetar topics policy public/default/out"):
+        await team.run(TOTALS.format(1))
     await team.shared.admin.topics.policy("out", cleanup="compact")
     await team.run(TOTALS.format(1))
     await team.shared.admin.access.revoke("token:shop", "public/pipelines/shop")
@@ -80,7 +83,6 @@ async def test_a_pipeline_is_edited_and_reset_without_administering_its_input(te
     await reset_pipeline(team.client, "shop", EARLIEST)
     await team.run(TOTALS.format(100))
     assert (await team.prices())[-1] == 400
-    assert not [line for line in team.reports if "not known to be compacted" in line]
 
 
 @pytest.mark.parametrize("topic", ["prices", "out"])
@@ -103,13 +105,15 @@ async def test_only_a_compacted_stream_that_has_lost_its_start_needs_the_policy(
     assert await team.prices() == [4, 40]
 
 
-async def test_a_query_notes_compaction_without_being_refused_anything(team, tmp_path):
+async def test_a_query_reads_a_table_without_being_refused_anything(team, tmp_path):
     shared = team.shared
     await shared.admin.topics.policy("prices", cleanup="compact")
+    async with shared.root.producer("prices") as producer:
+        await producer.send(b'{"id": 1, "price": 5}', key="1")
     (tmp_path / "token").write_text(await shared.token("shop"))
     options = ("--server", shared.broker.tls_address, "--ca", shared.ca, "--token-file", tmp_path / "token")
     process = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", "magnetar", "sql", "FROM prices", *options, stderr=asyncio.subprocess.PIPE
+        sys.executable, "-m", "magnetar", "sql", "SELECT price FROM prices", *options, stdout=asyncio.subprocess.PIPE
     )
-    assert b"prices is compacted" in (await process.communicate())[1]
+    assert (await process.communicate())[0].split() == [b"price", b"5"]
     assert (process.returncode, shared.audited(decision="refused")) == (0, [])

@@ -175,7 +175,6 @@ async def test_a_key_does_not_expire_while_its_next_rows_wait_in_the_topic(clien
 async def test_results_go_to_a_compacted_topic_that_views_and_other_pipelines_can_read(client):
     first, second, reports = Pipeline("first"), Pipeline("second"), []
     first.sql("SELECT k, count(*) AS n FROM keys GROUP BY k HAVING n < 3", to="rare")
-    second.table("rare")
     second.sql("SELECT sum(n) AS n FROM rare", to="rare-total")
     for keys in ("z", "abc", "aab"):
         await publish(client, "keys", [(None, {"k": k}) for k in keys])

@@ -22,10 +22,16 @@ KINDS = "input-kinds"
 
 async def is_table(client: Client, topic: str) -> bool | None:
     """Returns whether a topic is compacted or has Debezium's changes of a table, or None if it may still become so."""
-    rows = []
-    with suppress(TopicNotFound):  # The row comes first, because a topic gets its policy before its first message.
-        rows = await first_rows(client, topic, 1)
-    return True if await compacted(client, [topic]) else is_change_of_table(rows[0]) if rows else None
+    with suppress(TopicNotFound):
+        rows = await first_rows(client, topic, 1)  # A topic gets its policy before its first message.
+        return True if await is_compacted(client, topic) else is_change_of_table(rows[0]) if rows else None
+    return None
+
+
+async def _kind_of(client: Client, topic: str) -> bool | None:
+    """Like `is_table`, but also asks for the policy, because the answer is stored and a layout may be out of date."""
+    kind = await is_table(client, topic)
+    return True if not kind and await compacted(client, [topic]) else kind
 
 
 class InputKinds:
@@ -46,7 +52,7 @@ class InputKinds:
         read += [step.topic for step in pipeline.functions if step.target in pipeline._own_topics]
         for topic in dict.fromkeys(read):
             is_known = stored.get(topic) or (stored.get(topic) is False and has_read(state, topic))
-            self._kinds[topic] = stored[topic] if is_known else await is_table(self._client, topic)
+            self._kinds[topic] = stored[topic] if is_known else await _kind_of(self._client, topic)
         pipeline._plan_with([topic for topic, kind in self._kinds.items() if kind])
 
     def note(self, state: PipelineState) -> None:
@@ -61,7 +67,7 @@ class InputKinds:
     async def check(self, topics: Collection[str], state: PipelineState) -> None:
         """Raises InputChanged if one of these topics has become a table. Call it before their first rows are used."""
         for topic in self.undecided.intersection(topics):
-            if kind := await is_table(self._client, topic):
+            if kind := await _kind_of(self._client, topic):
                 raise InputChanged
             self._kinds[topic] = kind
             self.note(state)
