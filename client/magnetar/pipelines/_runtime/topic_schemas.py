@@ -6,6 +6,7 @@ from magnetar.client import Client, InvalidArgument, Message
 from magnetar.client.schema import schema_id_of
 from magnetar.pipelines._model.evolution.mirrored import TABLE
 from magnetar.pipelines._model.topic_schema import TopicSchema
+from magnetar.pipelines._runtime.compacted_topics import is_table
 from magnetar.pipelines._runtime.rows import by_batch
 from magnetar.pipelines.pipeline import Pipeline
 
@@ -44,12 +45,12 @@ class TopicSchemas:
 
 
 async def check_mirrored(client: Client, pipeline: Pipeline) -> None:
-    """Raises InvalidArgument if a dotted name in a query refers to an undeclared topic that is no mirrored table.
+    """Raises InvalidArgument if a dotted name in a query refers to an undeclared topic that is no table.
 
     Such a topic may hold events, of which a table would keep only the last one of each key.
     """
     for topic in sorted(pipeline._mirrored.intersection(pipeline.topics) - {*pipeline._own_topics}):
-        if (await TopicSchemas(client).newest(topic)).shape.source_type != TABLE:
+        if (await TopicSchemas(client).newest(topic)).shape.source_type != TABLE and not await is_table(client, topic):
             raise InvalidArgument(
                 "a name with dots means a mirrored table, but no mirror writes to this topic: declare it with table(), "
                 f"or with stream() and a name= for the query (topic=`{topic}`)"

@@ -50,8 +50,9 @@ async def _reason(
 
 
 async def _gains_keys(client: Client, step: SqlStep) -> bool:
+    """Returns whether a step may get messages with keys, as it may from a topic that has no rows left."""
     for one in step.streams if step.keeps_key else ():
         with suppress(TopicNotFound):
-            if any(row.key is not None for row in await first_rows(client, one.topic)):
+            if not (rows := await first_rows(client, one.topic)) or any(row.key is not None for row in rows):
                 return True
     return False
