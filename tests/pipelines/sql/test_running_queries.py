@@ -84,7 +84,7 @@ def test_results_are_keyed_by_their_groups_and_published_only_when_they_change()
         "null": {"k": "null", "most": 4},
         '{"k":""}': {"k": "", "most": 5},
     }
-    run.handle("s", [*stream({"k": "a", "x": 0}, {"x": 9}), ("a", None)])
+    run.handle("s", stream({"k": "a", "x": 0}, {"x": 9}))
     assert run.take() == [('{"k":null}', None)]
 
 
