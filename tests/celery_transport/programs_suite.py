@@ -265,8 +265,8 @@ def test_a_worker_follows_priorities_and_the_routes_of_other_services_as_on_redi
                 routing_key="news.sport",
                 declare=[Exchange("media", "topic")],
             )
-            other.send("work", "broadcast", queue=Broadcast("everyone"))
-            world.until_done("routed", "broadcast")
+            other.send("work", "broadcast", queue=Broadcast("everyone"), declare=[Exchange("everyone", "fanout")])
+            world.until_done("routed", "broadcast", timeout_s=20)
             world.send("gate", "gate")
             until(lambda world=world: "gate" in world.counts("start"))
             for number in range(20):
