@@ -28,10 +28,11 @@ class StoredInput:
 
     def processed(self, topic: str) -> Groups:
         """Yields the rows that the pipeline has processed."""
-        return self.within(topic, processed_offsets(self._state, topic))
+        return self._read(topic, processed_offsets(self._state, topic), range(0))
 
     def within(self, topic: str, offsets: Mapping[int, range]) -> Groups:
-        return self._read(topic, offsets, range(0))
+        """Yields rows that the pipeline has not acknowledged, without reading those before them."""
+        return self._read(topic, offsets, range(0), seeks=True)
 
     def unread(self, topic: str, *, is_table: bool = False) -> Groups:
         """Yields the rows that the pipeline has not processed yet."""
@@ -41,7 +42,9 @@ class StoredInput:
     def whole(self, topic: str, *, is_table: bool = False) -> Groups:
         return self._read(topic, {}, range(sys.maxsize), is_table=is_table)
 
-    async def _read(self, topic: str, offsets: Mapping[int, range], others: range, *, is_table: bool = False) -> Groups:
+    async def _read(
+        self, topic: str, offsets: Mapping[int, range], others: range, *, is_table: bool = False, seeks: bool = False
+    ) -> Groups:
         """Yields the rows with these offsets. `others` applies to the shards that `offsets` lacks."""
         async with AsyncExitStack() as stack:
             with self._waiting.on(f"{topic} can be read"):
@@ -62,12 +65,14 @@ class StoredInput:
                 }
                 if not unread:
                     return
+                # Every shard is listed, because a reader skips the unlisted ancestors of the others.
+                firsts = {one.shard: max(wanted[one.shard].start, one.start_offset) for one in layout.shards}
                 start = {
-                    one.shard: min(wanted[one.shard].start, one.end_offset) if one.shard in unread else one.end_offset
-                    for one in layout.shards
-                    if one.shard not in unread or wanted[one.shard].start > one.start_offset
+                    one.shard: firsts[one.shard] if one.shard in unread else one.end_offset for one in layout.shards
                 }
-                reader = self._client.reader(topic, start=start or EARLIEST, stop=LATEST, schema=Schema.any())
+                reader = self._client.reader(
+                    topic, start=start if seeks else EARLIEST, stop=LATEST, schema=Schema.any()
+                )
                 await stack.enter_async_context(reader)
             while unread:
                 with self._waiting.on(f"{topic} can be read"):
