@@ -9,8 +9,9 @@ from typing import TYPE_CHECKING
 from magnetar.client import Client, TopicNotFound
 from magnetar.pipelines._model.steps import SqlStep
 from magnetar.pipelines._runtime.rows import first_rows
+from magnetar.pipelines._state.progress import has_read
 from magnetar.pipelines._state.step_records import MEANING, StepRecord, step_records
-from magnetar.pipelines._state.store import POSITIONS, PipelineState, topics_in
+from magnetar.pipelines._state.store import PipelineState, topics_in
 from magnetar.pipelines.pipeline import Pipeline
 
 if TYPE_CHECKING:
@@ -22,7 +23,7 @@ def outdated_steps(pipeline: Pipeline, state: PipelineState) -> list[SqlStep]:
     records = step_records(state)
     names = {name for name, one in records.items() if one.meaning < MEANING}
     known = (one for one in pipeline.queries if not records or one.name in names)
-    return [step for step in known if any(state.rows(POSITIONS + topic) for topic in step.topics)]
+    return [step for step in known if any(has_read(state, topic) for topic in step.topics)]
 
 
 async def find_corrections(
