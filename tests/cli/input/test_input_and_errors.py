@@ -22,9 +22,8 @@ from magnetar.cli.data.produce import _send
 from magnetar.cli.framework import command
 from magnetar.cli.framework.command import CommandFailed, fail_for, find_server, parse_address
 from magnetar.cli.framework.output import Size, emit_facts, emit_table, emit_text, human_bytes, human_seconds
-from magnetar.cli.input.rows import Group
+from magnetar.cli.input.rows import Group, Reading
 from magnetar.cli.input.source import read_messages
-from magnetar.cli.input.text_input import Reading
 from magnetar.client import ClusterHealth, ClusterUnavailable
 
 DRY = ("produce", "t", "--dry-run", "--output", "json")
@@ -131,7 +130,7 @@ def test_ctrl_c_ends_produce_while_it_waits_for_input(magnetar: Any) -> None:
             "line 2: the row has only 1 columns, so the key column 'b' is missing",
         ),
         (("--format", "jsonl"), b"{}\nx\n", 1, "line 2 is not JSON"),
-        (("--as", "json"), b"a\n", 2, "--as, --delimiter and --header need --format csv"),
+        (("--as", "json"), b"a\n", 2, "--as, --delimiter, --header and --doubtful need --format csv"),
         (("--format", "csv", "--delimiter", "ab"), b"a\n", 2, "'--delimiter': 'ab' is not one character"),
         (("--encoding", "klingon"), b"a\n", 2, "'--encoding': 'klingon' is not known"),
         (("--key", "k"), b"a\n", 2, "--key needs --message"),
@@ -159,17 +158,13 @@ def test_what_is_unusual_about_an_input_is_said(magnetar: Any) -> None:
     assert "encoded as utf-16-le; columns separated by semicolons; the header is in line 2: ID, x" in ran.err
 
 
-def test_the_header_is_reported_before_the_rest_is_read(magnetar: Any) -> None:
-    ran = magnetar.call(*DRY, "--format", "csv", input=b'id,name\n1,Ann\n"open')
-    assert ran.err.splitlines()[0] == "read as csv: the header is in line 1: id, name"
-    assert "ends inside a quoted field" in ran.err.splitlines()[-1]
-
-
-def test_a_table_that_is_sent_line_by_line_is_reported(magnetar: Any, tmp_path: Path) -> None:
+def test_the_extension_selects_the_format(magnetar: Any, tmp_path: Path) -> None:
     (tmp_path / "rows.CSV").write_text("id,name\n1,Ann\n")
-    ran = magnetar.call(*DRY, tmp_path / "rows.CSV")
-    assert counted(ran.out) == 2
-    assert "the header is sent, too; --format csv" in ran.err
+    (tmp_path / "rows.jsonl").write_text('{"id": 1}\n\n')
+    assert counted(magnetar.call(*DRY, tmp_path / "rows.CSV").out) == 1
+    assert counted(magnetar.call(*DRY, tmp_path / "rows.CSV", "--format", "lines").out) == 2
+    assert counted(magnetar.call(*DRY, tmp_path / "rows.jsonl", "--key-column", "id").out) == 1
+    assert magnetar.call(*DRY, tmp_path / "rows.CSV", tmp_path / "rows.jsonl").is_refused(2, "different formats")
 
 
 def test_a_topic_that_cannot_be_is_refused_by_a_dry_run(magnetar: Any) -> None:

@@ -10,9 +10,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from magnetar.cli.input.errors import MalformedInput, NoSuchColumn
-from magnetar.cli.input.rows import ROW_BYTES_MAX, Format
+from magnetar.cli.input.rows import ROW_BYTES_MAX, Format, Reading
 from magnetar.cli.input.table import Dialect, HeaderSearch
-from magnetar.cli.input.text_input import Reading, TextInput
+from magnetar.cli.input.text_input import TextInput
 
 
 def read(

@@ -12,10 +12,11 @@ import pytest
 import zstandard
 
 from magnetar.cli.framework.command import CommandFailed
+from magnetar.cli.input.doubts import Doubtful
 from magnetar.cli.input.errors import MalformedInput, NoSuchColumn
-from magnetar.cli.input.rows import ROW_BYTES_MAX, Format, SentAs
+from magnetar.cli.input.rows import ROW_BYTES_MAX, Format, Reading, SentAs
 from magnetar.cli.input.source import InputFailed, read_files, read_messages
-from magnetar.cli.input.text_input import Reading, TextInput
+from magnetar.cli.input.text_input import TextInput
 
 TABLE = 'id,name,city\n1,Ann,Zürich\n2,Bob,"New York, NY"\n3,Zoë,Paris\n'
 OBJECTS = [
@@ -228,13 +229,6 @@ def test_a_header_that_no_option_confirms_is_reported() -> None:
     assert read_with_remarks(TABLE.encode(), key_column="id")[1] == ""
 
 
-def test_a_second_header_below_one_with_the_name_of_the_key_is_reported() -> None:
-    assert (
-        "line 2 is sent, and looks like a second header"
-        in read_with_remarks(b"id,Person,Place\n" + TABLE.encode(), key_column="id")[1]
-    )
-
-
 def test_a_huge_header_is_reported_on_a_short_line() -> None:
     for names in (["name"] * 5000, ["name" * 5000, "b"]):
         assert len(read_with_remarks(",".join(names).encode() + b"\n1,2\n")[1]) < 300
@@ -258,7 +252,7 @@ def test_rows_that_are_like_the_first_are_reported_with_the_format_that_sends_th
         "the header is in line 1: login, ok; 2 rows identical to the header, as in concatenated files: not sent; "
         "use --header 1 if such rows are data, or --format lines if there is no header"
     )
-    assert read_with_remarks(b"word\nword\n")[0] == [b"word"], "a value may be the name of its only column"
+    assert read(b"word\nword\n", header_line=1)[0] == [b"word"], "a value may be the name of its only column"
 
 
 def test_an_array_of_objects_on_one_line_is_reported() -> None:
@@ -342,7 +336,8 @@ def test_a_joined_file_with_other_columns_is_refused(header, options):
     with pytest.raises(MalformedInput, match="line 5 looks like a header with other columns than line 1"):
         read(data, **options)
     assert len(read(data, header_line=1, **options)[0]) == 4
-    assert "line 5 was sent, although" in read_with_remarks(data)[1]
+    with pytest.raises(MalformedInput, match="line 5 looks like the header of another file"):
+        read(data)
 
 
 def test_a_repeated_header_may_be_quoted_differently():
@@ -365,14 +360,14 @@ def test_a_header_after_other_text_in_its_line_is_refused(text):
 
 def test_a_byte_order_mark_settles_whether_a_line_is_a_header():
     assert read("word\na\n\ufeffword\nb\n".encode())[0] == [b"a", b"b"]
-    assert "line 3 was sent, although" in read_with_remarks(b"word\na\nword\nb\n")[1]
+    assert read(b"word\na\nword\nb\n", doubtful=Doubtful.skip)[0] == [b"a", b"b"]
     with pytest.raises(MalformedInput, match="other columns"):
         read(f"{TABLE}\ufeffname,id,city\n".encode(), header_line=1)
 
 
 @pytest.mark.parametrize("data", [b"0,1\n0,1\n1,0", b",a,b\n0,b,a", b"A,B\na,b", b"a,b,c\na,b,a"])
 def test_data_that_resembles_the_header_is_sent(data):
-    assert read(data)[0] == data.splitlines()[1:]
+    assert read(data, doubtful=Doubtful.send)[0] == data.splitlines()[1:]
 
 
 @pytest.mark.parametrize(
@@ -382,13 +377,13 @@ def test_data_that_resembles_the_header_is_sent(data):
         ("0,1\n\ufeff1,0\n5,10,1", {}),
         ("Email,Phone,Post\nEmail,,Post\nEmail,Phone,", {"sent_as": SentAs.json}),
         ("Email,Phone,Post\nEmail,,Post\nEmail,Phone,", {"key_column": "Post"}),
-        ("Email,Phone\nEmail,Phone\nEmail,Phone", {"sent_as": SentAs.json, "header_line": 1}),
     ],
 )
-def test_values_that_are_column_names_are_sent_and_reported(text, options):
-    payloads, remarks = read_with_remarks(text.encode(), **options)
-    assert len(payloads) == 2
-    assert "2 such rows in all" in remarks
+def test_values_that_are_column_names_are_sent_only_on_request(text, options):
+    with pytest.raises(MalformedInput, match=r"line 2 looks like the header of another file.*--doubtful send"):
+        read(text.encode(), **options)
+    assert len(read(text.encode(), doubtful=Doubtful.send, **options)[0]) == 2
+    assert len(read(text.encode(), header_line=1, **options)[0]) == 2
 
 
 @pytest.mark.parametrize("rest", ["", "1,2\n", '1,2\n"3'])
@@ -410,16 +405,16 @@ async def sent(folder, files, reading, count=None):
 async def test_each_of_several_files_has_its_own_title_and_header(tmp_path):
     files = {"a.csv": b"id,name\n1,Ann", "b.csv.gz": gzip.compress(b"Sales of May;\n\ncity;id\nRome;2\nOslo;3\n")}
     rows = await sent(tmp_path, files, Reading(Format.csv, sent_as=SentAs.json), 2)
-    assert list(map(json.loads, rows)) == [{"id": "1", "name": "Ann"}, {"city": "Rome", "id": "2"}]
+    assert list(map(json.loads, rows)) == [{"id": 1, "name": "Ann"}, {"city": "Rome", "id": 2}]
     with pytest.raises(InputFailed, match=r"b.csv.gz has other columns.*--as json"):
         await sent(tmp_path, files, Reading(Format.csv))
     with pytest.raises(CommandFailed, match="no file was sent"):
         await anext(read_files([str(tmp_path / "a.csv"), str(tmp_path / "c.csv")], Reading(), None, False))
 
 
-@pytest.mark.parametrize(("second", "warns"), [(b"City,id", False), (b"id,city", True), (b"2,Rome", True)])
+@pytest.mark.parametrize(("second", "warns"), [(b"City,id", False), (b"id,city", True)])
 async def test_a_file_whose_messages_get_other_fields_is_reported(tmp_path, capsys, second, warns):
-    files = {"a.csv": b"id,City\n1,Oslo\n", "b.csv": second + b"\n3,Bern\n"}
+    files = {"a.csv": b"id,City\n1,2\n", "b.csv": second + b"\n3,4\n"}
     await sent(tmp_path, files, Reading(Format.csv, sent_as=SentAs.json))
     assert capsys.readouterr().err.count("b.csv has other columns") == warns
 

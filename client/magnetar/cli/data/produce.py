@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from magnetar.cli.data.topic_schema import warn_if_schema_is_unused, with_schema
+from magnetar.cli.data.topic_schema import number_fields, warn_if_schema_is_unused, with_schema
 from magnetar.cli.framework.command import (
     DEFAULT_SERVER,
     DEFAULT_TIMEOUT_S,
@@ -32,9 +32,9 @@ from magnetar.cli.framework.command import (
 from magnetar.cli.framework.output import emit_json, note
 from magnetar.cli.framework.position import parse_time
 from magnetar.cli.framework.quantities import parse_period
-from magnetar.cli.input.rows import Format, Group, SentAs
-from magnetar.cli.input.source import InputFailed, read_files
-from magnetar.cli.input.text_input import Reading
+from magnetar.cli.input.doubts import Doubtful
+from magnetar.cli.input.rows import Format, Group, Reading, SentAs
+from magnetar.cli.input.source import InputFailed, format_of, read_files
 from magnetar.rpc.message_sizes import DEFAULT_MESSAGE_BYTES
 
 if TYPE_CHECKING:
@@ -63,9 +63,17 @@ CompressionOption = Annotated[
 FilesArgument = Annotated[
     list[str] | None, typer.Argument(help="Files, each with its own csv header. The default, -, is standard input.")
 ]
-FormatOption = Annotated[Format, typer.Option(help="Format of the input. The header of a csv file is not sent.")]
+FormatOption = Annotated[
+    Format | None, typer.Option(help="Format of the input. By default, the file's extension decides, or else lines.")
+]
 SentAsOption = Annotated[
-    SentAs, typer.Option("--as", help="Send a csv row as its text, or as an object with the column names.")
+    SentAs | None,
+    typer.Option("--as", help="Send a csv row as its text or as an object. The default is json without --format."),
+]
+DoubtfulOption = Annotated[Doubtful | None, typer.Option(help="What to do with csv rows that may not be data.")]
+DecimalOption = Annotated[str | None, typer.Option(metavar="MARK", help="Decimal mark of csv numbers: . or ,")]
+TextOption = Annotated[
+    list[str] | None, typer.Option(metavar="COLUMN", help="Send this csv column as text, not as numbers. Repeatable.")
 ]
 SchemaOption = Annotated[
     bool, typer.Option("--schema", help="Read each message as JSON, and write it with the topic's newest schema.")
@@ -100,11 +108,14 @@ def produce(
     property: PropertyOption = None,
     delete: DeleteOption = None,
     key_column: Annotated[str | None, typer.Option(help="Column (csv) or field (jsonl) with the key.")] = None,
-    format: FormatOption = Format.lines,
-    sent_as: SentAsOption = SentAs.text,
+    format: FormatOption = None,
+    sent_as: SentAsOption = None,
     encoding: Annotated[str | None, typer.Option(help="Encoding of the input, such as cp1252 or latin-1.")] = None,
     delimiter: Annotated[str | None, typer.Option(help="Character between csv columns.")] = None,
     header: Annotated[int | None, typer.Option(min=1, help="Number of the line with the csv column names.")] = None,
+    doubtful: DoubtfulOption = None,
+    decimal: DecimalOption = None,
+    text: TextOption = None,
     schema: SchemaOption = False,
     count: CountOption = None,
     at: AtOption = None,
@@ -122,18 +133,21 @@ def produce(
     if delete:
         others = message, files != ["-"], key is not None, key_column, count, due, idempotency_key, properties
         return _delete(topic, delete, others, output, server, timeout, dry_run=dry_run)
-    _check_usage(files, message, key, key_column, format, sent_as, delimiter, header, schema)
-    reading = Reading(format, key_column, sent_as, _codec(encoding), _separator(delimiter), header)
+    found = format or format_of(files)
+    sent_as = sent_as or (SentAs.json if found is Format.csv and format is None else SentAs.text)
+    reading = Reading(found, key_column, sent_as, _codec(encoding), _separator(delimiter), header, doubtful, decimal)
+    reading = replace(reading, are_numbers=dict.fromkeys(text or (), False))
+    _check_usage(files, message, key, reading, schema)
     stored = _Stored()
 
-    def messages(size_bytes_max: int = DEFAULT_MESSAGE_BYTES) -> AsyncIterator[Group]:
+    def messages(client: Client | None = None, size_bytes_max: int = DEFAULT_MESSAGE_BYTES) -> AsyncIterator[Group]:
         if message:
             return _texts(message, key)
-        return read_files(files, replace(reading, message_bytes_max=size_bytes_max), count, progress)
+        return _read(client, topic, files, replace(reading, message_bytes_max=size_bytes_max), count, progress, schema)
 
     async def send(client: Client) -> None:
         producer = client.producer(topic, compression=compression.value, max_pending_bytes=PENDING_BYTES_MAX)
-        groups = messages() if message else messages(await _size_limit(client, producer))
+        groups = messages() if message else messages(client, await _size_limit(client, producer))
         groups = with_schema(client, topic, groups) if schema else groups
         # Start reading before the producer is opened, so that no topic is created if the input is unreadable.
         if (first := await anext(groups, None)) is not None:
@@ -151,10 +165,27 @@ def produce(
         with stored.reported_on_failure():
             run_with_client(server, timeout, send)
     elif schema:
-        run_with_client(server, timeout, lambda client: check(with_schema(client, topic, messages())))
+        run_with_client(server, timeout, lambda client: check(with_schema(client, topic, messages(client))))
     else:
         run(check(messages()))
     return _show(topic, stored.count, due, output, dry_run=dry_run)
+
+
+async def _read(
+    client: Client | None,
+    topic: str,
+    files: list[str],
+    reading: Reading,
+    count: int | None,
+    progress: bool,
+    schema: bool,
+) -> AsyncIterator[Group]:
+    """Yields the messages of the files. CSV columns get the types that the topic has for them."""
+    if client is not None and reading.sent_as is SentAs.json:
+        known = await number_fields(client, topic, from_schema=schema)
+        reading = replace(reading, are_numbers={**known, **reading.are_numbers})
+    async for group in read_files(files, reading, count, progress):
+        yield group
 
 
 async def _size_limit(client: Client, producer: Producer) -> int:
@@ -247,28 +278,25 @@ def _messages(count: int) -> str:
     return "1 message" if count == 1 else f"{count:,} messages"
 
 
-def _check_usage(
-    files: list[str],
-    message: list[str] | None,
-    key: str | None,
-    key_column: str | None,
-    format: Format,
-    sent_as: SentAs,
-    delimiter: str | None,
-    header: int | None,
-    schema: bool,
-) -> None:
+def _check_usage(files: list[str], message: list[str] | None, key: str | None, reading: Reading, schema: bool) -> None:
     """Raises CommandFailed for options that make no sense together."""
+    format, sent_as = reading.format, reading.sent_as
     if message and files != ["-"]:
         raise CommandFailed("--message cannot be combined with a file: leave out the file", EXIT_USAGE)
     if not message and key is not None:
         raise CommandFailed("--key needs --message: for a file, use --key-column", EXIT_USAGE)
     if schema and format is Format.csv and sent_as is not SentAs.json:
         raise CommandFailed("--schema needs JSON: add --as json", EXIT_USAGE)
-    if key_column is not None and format is Format.lines:
+    if reading.key_column is not None and format is Format.lines:
         raise CommandFailed("--key-column needs --format csv or jsonl", EXIT_USAGE)
-    if format is not Format.csv and (sent_as is SentAs.json or delimiter is not None or header is not None):
-        raise CommandFailed("--as, --delimiter and --header need --format csv", EXIT_USAGE)
+    if format is not Format.csv and (
+        sent_as is SentAs.json or reading.separator or reading.header_line or reading.doubtful
+    ):
+        raise CommandFailed("--as, --delimiter, --header and --doubtful need --format csv", EXIT_USAGE)
+    if sent_as is not SentAs.json and (reading.decimal_mark or reading.are_numbers):
+        raise CommandFailed("--decimal and --text need --format csv --as json", EXIT_USAGE)
+    if reading.decimal_mark not in (None, ".", ","):
+        raise CommandFailed(f"'--decimal': {reading.decimal_mark!r} is neither . nor ,", EXIT_USAGE)
 
 
 def _properties(assignments: list[str] | None) -> dict[str, str] | None:

@@ -1,20 +1,72 @@
-"""Applies a topic's schema to the messages of `magnetar produce`, or warns that they are sent without it."""
+"""Applies a topic's schema to the messages of `magnetar produce`, or warns that they are sent without it.
+
+It also finds the types that a topic has for the columns of a CSV file.
+"""
 
 import asyncio
+import json
+import re
 from collections.abc import AsyncIterator
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from magnetar.cli.framework.command import CommandFailed
 from magnetar.cli.framework.output import note
+from magnetar.cli.input.numbers import NO_VALUE
 from magnetar.cli.input.rows import Group
 from magnetar.cli.input.source import InputFailed
 
 if TYPE_CHECKING:
-    from magnetar.client import Client
+    from magnetar.client import Client, Schema
 
 LOOKUP_S = 2.0
 """How long the command waits to learn whether a warning is needed. Publishing works without the registry."""
+SAMPLE_MESSAGES = 100
+_NUMBER_TYPES = ("integer", "number", "int", "long", "float", "double")
+
+
+async def number_fields(client: Client, topic: str, *, from_schema: bool) -> dict[str, bool]:
+    """Returns whether each field is a number, in the topic's schema or in its first messages.
+
+    The result is empty for a new topic, and for a principal that may publish but not read.
+    """
+    from magnetar.client import LATEST, PermissionDenied, TopicNotFound
+    from magnetar.client._tooling.schemas import schemas_by_id
+
+    if from_schema:
+        schema_id = await _newest_schema_id(client, topic)
+        return {} if schema_id is None else _in_schema((await schemas_by_id(client, [schema_id]))[schema_id][0])
+    found, left = dict[str, bool](), SAMPLE_MESSAGES
+    with suppress(TopicNotFound, PermissionDenied):
+        async with client.reader(topic, stop=LATEST, create=False, prefetch=SAMPLE_MESSAGES) as reader:
+            async for message in reader:
+                with suppress(ValueError, RecursionError, AttributeError):  # The payload is not a JSON object.
+                    for name, value in json.loads(message.payload).items():
+                        if type(value) in (int, float) or (type(value) is str and value.lower() not in NO_VALUE - {""}):
+                            found.setdefault(name, type(value) is not str)
+                if not (left := left - 1):
+                    break
+    return found
+
+
+def _in_schema(schema: Schema) -> dict[str, bool]:
+    """Protobuf's JSON mapping accepts text for each number, so all its fields count as text."""
+    if schema.type == "PROTOBUF":
+        names = re.findall(r"(\w+)\s*=\s*\d", schema.text)
+        return dict.fromkeys([*names, *(re.sub("_(.)", lambda found: found[1].upper(), one) for one in names)], False)
+    root = json.loads(schema.text)
+    if not isinstance(root, dict):
+        return {}
+    fields = root.get("properties") or {one["name"]: one for one in root.get("fields", ())}
+    return {name: _is_number(one) for name, one in fields.items()}
+
+
+def _is_number(type: Any) -> bool:
+    """Takes a type of Avro or JSON Schema. A type that accepts text, as decimals and times do, is not a number."""
+    if isinstance(type, dict):
+        is_text = "logicalType" in type or type.get("format") == "decimal"
+        return not is_text and _is_number(type.get("type") or type.get("anyOf") or type.get("oneOf"))
+    return any(map(_is_number, type)) if isinstance(type, list) else type in _NUMBER_TYPES
 
 
 async def with_schema(client: Client, topic: str, groups: AsyncIterator[Group]) -> AsyncIterator[Group]:

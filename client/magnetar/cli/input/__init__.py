@@ -2,5 +2,5 @@
 
 `compression.py` decompresses the input, `encoding.py` converts it to UTF-8, `table.py` finds the header of a CSV file,
 `rows.py` splits it into rows, and `text_input.py` combines these steps. None of them does I/O: they take bytes as they
-arrive and return messages.
+arrive and return messages. `source.py` reads CSV files twice, first for `doubts.py` and `numbers.py`.
 """

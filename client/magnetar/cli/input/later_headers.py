@@ -3,11 +3,12 @@
 Data can resemble a header: a value may be the name of its only column, and data frames name their columns 0, 1, 2. A
 row therefore counts as a header only if it follows a byte order mark or has two of the exact names that are not
 numbers. Even such a row may be data, as in a survey whose answers are the names of their columns, so `--header` sends
-it. Other resemblances are reported.
+it. The user decides about other resemblances.
 
 Pure: this module does no I/O.
 """
 
+from magnetar.cli.input.doubts import Doubtful, is_skipped
 from magnetar.cli.input.errors import MalformedInput
 from magnetar.cli.input.table import UNKNOWN, Header
 
@@ -19,14 +20,14 @@ class LaterHeaders:
 
     Attributes:
         repeated: The number of rows that repeat the header.
-        doubtful: The number of rows that count as data although they look like a header.
-        first_doubtful: The line of the first such row.
         _uses_names: Whether values are looked up by column, so that a missed header would spoil the rows below it.
     """
 
-    def __init__(self, header: Header, row: bytes, *, is_line_given: bool, uses_names: bool) -> None:
-        self.repeated = self.doubtful = 0
-        self.first_doubtful: int | None = None
+    def __init__(
+        self, header: Header, row: bytes, choice: Doubtful | None, *, is_line_given: bool, uses_names: bool
+    ) -> None:
+        self.repeated = 0
+        self._choice = choice
         self._header = header
         self._row = row
         self._is_line_given = is_line_given
@@ -57,9 +58,9 @@ class LaterHeaders:
         elif has_words and (has_mark or not self._can_be_data(values)):
             remedy = "" if has_mark else f", or use --header {header.line} if the line is data"
             raise MalformedInput(f"line {line} {problem}: send each file separately{remedy}")
-        self.first_doubtful = self.first_doubtful or line
-        self.doubtful += 1
-        return False
+        if self._is_line_given and self._choice is None:
+            return False
+        return is_skipped(self._choice, line, "the header of another file")
 
     def _can_be_data(self, values: list[bytes]) -> bool:
         """Returns whether to send a row that consists of column names in other places."""

@@ -3,7 +3,7 @@
 - lines: A row is the text between two line endings, and may be empty.
 - csv: A row may span lines inside a quoted field. Rows without a value are skipped, as are the header found by
   `table.py` and everything above it. A later row that repeats the header is skipped too, and a header with other
-  columns is reported or refused (`later_headers.py`).
+  columns is refused (`later_headers.py`).
 - jsonl: A row is a line with a JSON value. Blank lines are skipped.
 
 A byte order mark at the start of a row is removed, because concatenated files have marks in the middle. A line ends
@@ -15,12 +15,13 @@ Pure: this module does no I/O.
 import codecs
 import enum
 import json
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
 from decimal import Decimal
 
+from magnetar.cli.input.doubts import Doubtful, Survey, is_skipped, is_total
 from magnetar.cli.input.errors import MalformedInput
 from magnetar.cli.input.later_headers import LaterHeaders
-from magnetar.cli.input.odd_rows import OddRows
 from magnetar.cli.input.table import FENCE, IS_FENCE, UNKNOWN, Header, HeaderSearch
 
 ROW_BYTES_MAX = 16 << 20
@@ -49,14 +50,44 @@ class SentAs(enum.StrEnum):
     json = "json"
 
 
+@dataclass(frozen=True, slots=True)
+class Reading:
+    """How to read an input. Fields that are None are detected from the input.
+
+    Attributes:
+        is_named_compressed: Whether the name of the file says that it is compressed. Other lines are sent byte for
+            byte.
+        decimal_mark: The decimal mark that an option names.
+        are_numbers: Whether a CSV column is numbers, if an option or the topic decides that.
+        marks: The decimal mark of each column that is sent as numbers, as the first pass has found it.
+        skipped_line: The line of a first row that the first pass has found to be no data.
+    """
+
+    format: Format = Format.lines
+    key_column: str | None = None
+    sent_as: SentAs = SentAs.text
+    encoding: str | None = None
+    separator: bytes | None = None
+    header_line: int | None = None
+    doubtful: Doubtful | None = None
+    decimal_mark: str | None = None
+    message_bytes_max: int = ROW_BYTES_MAX
+    is_named_compressed: bool = False
+    are_numbers: Mapping[str, bool] = field(default_factory=dict)
+    marks: Mapping[str, str] = field(default_factory=dict)
+    skipped_line: int | None = None
+
+
 class Rows:
     """Splits text into messages incrementally. `feed(b"")` signals the end of the input.
 
+    Args:
+        survey: Receives the rows of a CSV file, which are then not converted.
+
     Attributes:
         header: The header of a CSV file, once it has been found.
-        second_header: The line number of the first message, if its key equals the name of the key column.
         later_headers: The check for the headers of concatenated files, once the first header has been found.
-        odd_rows: The check for rows of units and totals.
+        skipped: The number of doubtful rows that were left out.
         objects_in_first: The number of objects in the first JSON value, if that is an array of objects.
         failure: The reason why nothing can be read after the rows that were returned last.
         line: The number of the last complete line.
@@ -68,20 +99,10 @@ class Rows:
         _pending: The lines of an incomplete CSV row. `_pending_bytes` is their total size.
     """
 
-    def __init__(
-        self,
-        format: Format,
-        key_column: str | None = None,
-        *,
-        sent_as: SentAs = SentAs.text,
-        separator: bytes | None = None,
-        header_line: int | None = None,
-        message_bytes_max: int = ROW_BYTES_MAX,
-    ) -> None:
+    def __init__(self, reading: Reading, survey: Survey | None = None) -> None:
         self.header: Header | None = None
-        self.second_header: int | None = None
         self.later_headers: LaterHeaders | None = None
-        self.odd_rows = OddRows(UNKNOWN)
+        self.skipped = 0
         self.objects_in_first = 0
         self.failure: MalformedInput | None = None
         self.line = 0
@@ -89,11 +110,12 @@ class Rows:
         self.has_added_line_feeds = False
         self._blank = BLANK + UNKNOWN.separators
         self._has_mark = False
-        self._format = format
-        self._key_column = key_column
-        self._sent_as = sent_as
-        self._search = HeaderSearch(key_column, separator, header_line)
-        self._message_bytes_max = message_bytes_max
+        self._reading, self._survey = reading, survey
+        self._format = reading.format
+        self._key_column = reading.key_column
+        self._sent_as = reading.sent_as
+        self._search = HeaderSearch(reading.key_column, reading.separator, reading.header_line)
+        self._message_bytes_max = reading.message_bytes_max
         self._any_row = False
         self._rest = bytearray()
         self._pending: list[bytes] = []
@@ -130,16 +152,27 @@ class Rows:
                 if self.header is None or self.later_headers is None:
                     self._look_for_header(number, row)
                 elif not self.later_headers.skips(number, row, has_mark=self._has_mark):
+                    if self._is_left_out(self.header, number, row):
+                        self.skipped += 1
+                        continue
                     key = None if self._key_column is None else self.header.key_of(number, row)
-                    if not self._any_row:
-                        self._any_row = True
-                        self._search.check_first_row(self.header, number, row)
-                        self.second_header = number if self.header.is_name_of_key(key) else None
-                    self.odd_rows.offer(number, row)
-                    yield number, self.header.as_json(number, row) if self._sent_as is SentAs.json else row, key
+                    if self._survey is not None:
+                        self._survey.offer(self.header, number, row)
+                    elif self._sent_as is SentAs.json:
+                        yield number, self.header.as_json(number, row, self._reading.marks), key
+                        continue
+                    yield number, row, key
         if not data:
             self._end()
         self._check_size(self._pending_bytes + len(self._rest))
+
+    def _is_left_out(self, header: Header, number: int, row: bytes) -> bool:
+        """Returns whether a row is doubtful, and the user has chosen to skip such rows. Raises MalformedInput."""
+        if not self._any_row:
+            self._any_row = True
+            self._search.check_first_row(header, number, row)
+            return number == self._reading.skipped_line
+        return is_total(header.dialect, row) and is_skipped(self._reading.doubtful, number, "a row of totals")
 
     def _end(self) -> None:
         if self._pending:
@@ -211,10 +244,9 @@ class Rows:
         if self.header is None:
             return
         self._blank = BLANK + self.header.dialect.separators
-        self.odd_rows = OddRows(self.header.dialect)
         uses_names = self._key_column is not None or self._sent_as is SentAs.json
         self.later_headers = LaterHeaders(
-            self.header, row, is_line_given=self._search.line is not None, uses_names=uses_names
+            self.header, row, self._reading.doubtful, is_line_given=self._search.line is not None, uses_names=uses_names
         )
         if self._sent_as is SentAs.json:
             names = [name for name in self.header.names if name]

@@ -1,21 +1,28 @@
-"""Reads the messages for `produce` from a file, a pipe, a terminal or the command line."""
+"""Reads the messages for `produce` from a file, a pipe, a terminal or the command line.
+
+CSV files are read twice. The first pass finds doubtful rows and the columns of numbers, before anything is sent.
+"""
 
 import asyncio
 import os
 import stat
 import sys
+import tempfile
 import threading
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Sequence
 from concurrent.futures import Future
-from contextlib import AbstractContextManager, aclosing, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, aclosing, contextmanager, nullcontext
 from dataclasses import replace
+from typing import IO
 
 from magnetar.cli.framework.command import EXIT_ERROR, EXIT_USAGE, CommandFailed
 from magnetar.cli.framework.output import note
 from magnetar.cli.framework.progress import progress_bar
+from magnetar.cli.input.doubts import Survey
 from magnetar.cli.input.errors import MalformedInput, NoSuchColumn
-from magnetar.cli.input.rows import Format, Group, SentAs
-from magnetar.cli.input.text_input import Reading, TextInput
+from magnetar.cli.input.numbers import ColumnValues, decimal_marks
+from magnetar.cli.input.rows import Format, Group, Reading, SentAs
+from magnetar.cli.input.text_input import TextInput
 
 STDIN = 0
 NON_BLOCKING: int = getattr(os, "O_NONBLOCK", 0)
@@ -25,7 +32,10 @@ END_OF_INPUT = "Ctrl-Z and Enter" if sys.platform == "win32" else "Ctrl-D"
 COLUMNS_SHOWN_MAX = 6
 READ_BYTES = 1 << 20
 CONSOLE_BYTES = 8192
-TABLE_ENDINGS = (".csv", ".tsv", ".csv.gz", ".csv.zst")
+FORMATS = {".csv": Format.csv, ".tsv": Format.csv, ".jsonl": Format.jsonl, ".ndjson": Format.jsonl}
+PIPE_WAIT_S = 5.0
+PIPE_BYTES_MAX = 1 << 30
+"""A pipe may never end, so its first pass stops at this size, or when it has waited PIPE_WAIT_S for more rows."""
 COMPRESSED_ENDINGS = (".gz", ".zst")
 
 
@@ -33,25 +43,120 @@ class InputFailed(CommandFailed):
     """The input cannot be read any further. Everything yielded before this error can be sent."""
 
 
+class _Pipe:
+    """An input that can be read only once. The first pass leaves a copy for the second."""
+
+    def __init__(self, descriptor: int, copy: IO[bytes]) -> None:
+        self.descriptor, self._copy = descriptor, copy
+        self._next: asyncio.Task[bytes] | None = None
+        self._waited_s = 0.0
+
+    async def read_ahead(self, *, has_rows: bool) -> bytes | None:
+        """Returns the next data, or None if the first pass should end although the input has not."""
+        loop = asyncio.get_running_loop()
+        self._next, began = loop.create_task(_read(self.descriptor)), loop.time()
+        await asyncio.wait([self._next], timeout=PIPE_WAIT_S - self._waited_s if has_rows else None)
+        self._waited_s += loop.time() - began if has_rows else 0
+        if not self._next.done() or self._copy.tell() > PIPE_BYTES_MAX:
+            return None
+        if data := self._next.result():
+            self._copy.write(data)
+            self._next = None
+        return data
+
+    def rewind(self) -> None:
+        self._copy.seek(0)
+
+    async def read(self) -> bytes:
+        if data := self._copy.read(READ_BYTES):
+            return data
+        begun, self._next = self._next, None
+        return await (begun or _read(self.descriptor))
+
+    def cancel(self) -> None:
+        if self._next is not None:
+            self._next.cancel()
+
+
+def format_of(files: Sequence[str]) -> Format:
+    """Returns the format that the names of the files show. Raises CommandFailed if they show several."""
+    names = (file.lower().removesuffix(".gz").removesuffix(".zst") for file in files)
+    found, *others = {FORMATS.get(os.path.splitext(name)[1], Format.lines) for name in names}
+    if others:
+        raise CommandFailed("the files have different formats: send them separately, or pass --format", EXIT_USAGE)
+    return found
+
+
 async def read_files(files: Sequence[str], reading: Reading, count: int | None, progress: bool) -> AsyncIterator[Group]:
     """Like `read_messages`, for one file after another. The encoding and the header are found anew in each."""
     if len(files) > 1:
         _check_readable(files)
-    first: Sequence[str] | None = None
+    with ExitStack() as stack:
+        inputs: list[tuple[Reading, _Pipe | None]] = [(reading, None)] * len(files)
+        if reading.format is Format.csv:
+            inputs = await _first_pass(files, reading, count, stack)
+        for file, (found, pipe) in zip(files, inputs, strict=True):
+            if count == 0 and len(files) > 1:
+                return
+            if len(files) > 1:
+                note(f"reading {file}")
+            own = replace(found, is_named_compressed=file.lower().endswith(COMPRESSED_ENDINGS))
+            async with aclosing(read_messages(file, own, count, progress, pipe)) as groups:
+                async for group in groups:
+                    count = None if count is None else count - len(group[0])
+                    yield group
+
+
+async def _first_pass(
+    files: Sequence[str], reading: Reading, count: int | None, stack: ExitStack
+) -> list[tuple[Reading, _Pipe | None]]:
+    """Checks CSV files, and returns how to read each of them. Raises InputFailed."""
+    is_json, is_known = reading.sent_as is SentAs.json, (reading.header_line or reading.key_column) is not None
+    columns, separators, first = dict[str, ColumnValues](), set[bytes](), None
+    found: list[tuple[int | None, _Pipe | None]] = []
     for file in files:
-        if count == 0 and len(files) > 1:
-            return
-        if len(files) > 1:
-            note(f"reading {file}")
-        text = TextInput(replace(reading, is_named_compressed=file.lower().endswith(COMPRESSED_ENDINGS)))
-        async with aclosing(read_messages(file, reading, count, progress, text)) as groups:
-            is_compared = False
-            async for group in groups:
-                if not is_compared:
-                    first, is_compared = first or text.column_names, True
-                    _compare_columns(file, first, text.column_names, reading.sent_as)
-                count = None if count is None else count - len(group[0])
-                yield group
+        pipe, place = _pipe(file, stack), f"{file}: " if len(files) > 1 else ""
+        survey = Survey(place, count, is_strict=is_json)
+        with _refusing(place):
+            await _survey(file, pipe, TextInput(reading, survey), survey, count)
+            found.append((survey.finish(columns, reading.doubtful, is_header_known=is_known), pipe))
+        count = None if count is None else count - survey.rows
+        if survey.header is not None:
+            first = first or survey.header.names
+            _compare_columns(file, first, survey.header.names, reading.sent_as)
+            separators.add(survey.header.dialect.separators)
+    with _refusing():
+        marks = decimal_marks(columns, reading.are_numbers, separators, reading.decimal_mark) if is_json else {}
+    return [(replace(reading, marks=marks, skipped_line=line), pipe) for line, pipe in found]
+
+
+def _pipe(file: str, stack: ExitStack) -> _Pipe | None:
+    """Opens an input unless it is a regular file, which can be opened twice."""
+    if file != "-" and os.path.isfile(file):
+        return None
+    pipe = _Pipe(stack.enter_context(_opened(file)), stack.enter_context(tempfile.TemporaryFile()))  # noqa: SIM115
+    stack.callback(pipe.cancel)
+    return pipe
+
+
+async def _survey(file: str, pipe: _Pipe | None, text: TextInput, survey: Survey, count: int | None) -> None:
+    with _opened(file) if pipe is None else nullcontext(pipe.descriptor) as descriptor:
+        data: bytes | None = b" "
+        while data and survey.rows != count:
+            data = await (_read(descriptor) if pipe is None else pipe.read_ahead(has_rows=survey.rows > 0))
+            for _ in () if data is None else text.feed(data):
+                if survey.rows == count:
+                    break
+    if pipe is not None:
+        pipe.rewind()
+
+
+@contextmanager
+def _refusing(place: str = "") -> Iterator[None]:
+    try:
+        yield
+    except MalformedInput as error:
+        raise InputFailed(f"{place}{error}", EXIT_USAGE if isinstance(error, NoSuchColumn) else EXIT_ERROR) from None
 
 
 def _compare_columns(file: str, first: Sequence[str], names: Sequence[str], sent_as: SentAs) -> None:
@@ -72,21 +177,21 @@ def _check_readable(files: Sequence[str]) -> None:
 
 
 async def read_messages(
-    file: str, reading: Reading, count: int | None, progress: bool, text: TextInput | None = None
+    file: str, reading: Reading, count: int | None, progress: bool, pipe: _Pipe | None = None
 ) -> AsyncGenerator[Group]:
     """Yields at most `count` messages from a file, or from standard input for `-`. Raises InputFailed."""
-    text = text or TextInput(reading)
+    text = TextInput(reading)
     left = count
     messages = 0
     with (
         _reporting_headers(text),
-        _opened(file) as descriptor,
+        _opened(file) if pipe is None else nullcontext(pipe.descriptor) as descriptor,
         _send_bar(descriptor) if progress else nullcontext() as advance,
     ):
         data = b" "
         while data and left != 0:
-            data = await _read(descriptor)
-            try:
+            data = await (_read(descriptor) if pipe is None else pipe.read())
+            with _refusing():
                 for payloads, keys in text.feed(data):
                     if left is not None:
                         payloads, keys = payloads[:left], None if keys is None else keys[:left]
@@ -96,13 +201,10 @@ async def read_messages(
                         advance(0, len(payloads))
                     if payloads:
                         if messages == len(payloads):
-                            _report(text, file, reading)
+                            _report(text, reading)
                         yield payloads, keys
                     if left == 0:
                         break  # The rest of the input is not sent, so errors in it do not matter.
-            except MalformedInput as error:
-                code = EXIT_USAGE if isinstance(error, NoSuchColumn) else EXIT_ERROR
-                raise InputFailed(str(error), code) from None
             if advance is not None:
                 advance(len(data), 0)
     if not messages and text.has_content and not text.later_headers():
@@ -122,12 +224,9 @@ def _reporting_headers(text: TextInput) -> Iterator[None]:
             note(remark)
 
 
-def _report(text: TextInput, file: str, reading: Reading) -> None:
+def _report(text: TextInput, reading: Reading) -> None:
     """Reports anything unusual about the input before the first message is sent, so the user can still abort."""
-    unusual = text.unusual()
-    if reading.format is Format.lines and file.lower().endswith(TABLE_ENDINGS):
-        unusual.append("the header is sent, too; --format csv sends the rows of a table")
-    if unusual:
+    if unusual := text.unusual():
         note(f"read as {reading.format}: {'; '.join(unusual)}")
 
 

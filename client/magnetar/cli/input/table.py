@@ -7,13 +7,14 @@ separator but only one value, a comment with one value, and Excel's `sep=;` line
 Pure: this module does no I/O.
 """
 
-import json
 import re
 import unicodedata
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from json.encoder import encode_basestring
 
 from magnetar.cli.input.errors import MalformedInput, NoSuchColumn
+from magnetar.cli.input.numbers import Example, json_number, not_a_number
 
 SEPARATORS = (b",", b";", b"\t", b"|")
 HEADER_SEARCH_ROWS = 10
@@ -138,20 +139,19 @@ class Header:
         key = values[self.key_index]
         return (key.strip(b" ") if plain else key) or None
 
-    def is_name_of_key(self, key: bytes | None) -> bool:
-        return self.key_index is not None and key == self.names[self.key_index].encode()
-
-    def as_json(self, line: int, row: bytes) -> bytes:
-        """Returns the row as a JSON object keyed by column name. Values remain strings, as in the file."""
+    def as_json(self, line: int, row: bytes, marks: Mapping[str, str]) -> bytes:
+        """Returns the row as a JSON object keyed by column name. `marks` has the decimal marks of the numbers."""
         values = [value.decode() for value in self.dialect.values(line, row)]
-        named = {name: value for name, value in zip(self.names, values, strict=False) if name}
-        self.check_names(line, values)
-        if values[0] and not self._has_name(1):
-            named = {"": values[0], **named}
-        for name in self.names[len(values) :]:
-            if name:
-                named[name] = ""
-        return json.dumps(named, ensure_ascii=False, separators=(",", ":")).encode()
+        if len(values) > len(self.names) or not all(self.names):
+            self.check_names(line, values)
+        fields = []
+        for name, value in zip(self.names, values + [""] * (len(self.names) - len(values)), strict=False):
+            if name or value:
+                text = json_number(value, marks[name]) if name in marks else encode_basestring(value)
+                if text is None:
+                    raise not_a_number(name, Example(f"line {line}", value))
+                fields.append(f"{encode_basestring(name)}:{text}")
+        return f"{{{','.join(fields)}}}".encode()
 
     def check_names(self, line: int, values: Sequence[bytes] | Sequence[str]) -> None:
         """Raises MalformedInput if a value has no name.

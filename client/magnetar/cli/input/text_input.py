@@ -4,30 +4,15 @@ Pure: this module does no I/O.
 """
 
 from collections.abc import Iterator
-from dataclasses import dataclass
 
 from magnetar.cli.framework.output import number_of
 from magnetar.cli.input.compression import GZIP, OTHERS, ZSTD, ZSTD_SKIPPABLE, Unpacker
+from magnetar.cli.input.doubts import Survey
 from magnetar.cli.input.encoding import MARKS, Decoder, LineEnds, NotInEncoding
 from magnetar.cli.input.errors import MalformedInput
-from magnetar.cli.input.rows import ONE_OBJECT_A_LINE, ROW_BYTES_MAX, Format, Group, Rows, SentAs
+from magnetar.cli.input.rows import ONE_OBJECT_A_LINE, Format, Group, Reading, Rows, SentAs
 
 SEPARATOR_NAMES = {b",": "commas", b";": "semicolons", b"\t": "tabs", b"|": "bars"}
-
-
-@dataclass(frozen=True, slots=True)
-class Reading:
-    """How to read an input. Fields that are None are detected from the input."""
-
-    format: Format = Format.lines
-    key_column: str | None = None
-    sent_as: SentAs = SentAs.text
-    encoding: str | None = None
-    separator: bytes | None = None
-    header_line: int | None = None
-    message_bytes_max: int = ROW_BYTES_MAX
-    is_named_compressed: bool = False
-    """Whether the name of the file says that it is compressed. Other lines are sent byte for byte."""
 
 
 class TextInput:
@@ -41,7 +26,7 @@ class TextInput:
             bytes and are sent unchanged.
     """
 
-    def __init__(self, reading: Reading) -> None:
+    def __init__(self, reading: Reading, survey: Survey | None = None) -> None:
         any_bytes = reading.format is Format.lines
         self._is_text = not any_bytes or reading.encoding is not None
         self.has_content = False
@@ -52,14 +37,7 @@ class TextInput:
         sends_rows_unchanged = reading.format is Format.csv and reading.sent_as is SentAs.text
         self._decoder = Decoder(reading.encoding, lenient=sends_rows_unchanged)
         self._line_ends = LineEnds(any_bytes=any_bytes)
-        self._rows = Rows(
-            reading.format,
-            reading.key_column,
-            sent_as=reading.sent_as,
-            separator=reading.separator,
-            header_line=reading.header_line,
-            message_bytes_max=reading.message_bytes_max,
-        )
+        self._rows = Rows(reading, survey)
 
     @property
     def column_names(self) -> list[str]:
@@ -121,11 +99,6 @@ class TextInput:
                 found.append(f"columns separated by {name}")
             if self._reading.header_line is None and (header.line != 1 or header.key_index is None):
                 found.append(str(header))
-            if self._rows.second_header is not None:
-                line = self._rows.second_header
-                found.append(
-                    f"line {line} is sent, and looks like a second header: use --header {line} if it is the real header"
-                )
             if header.key_index is not None and header.names[header.key_index] != self._reading.key_column:
                 found.append(f"the key is column {header.names[header.key_index]!r}")
         return found
@@ -140,10 +113,12 @@ class TextInput:
             )
         if self._reading.key_column is not None and not self._rows.any_key:
             found.append(f"no message has a key: {self._reading.key_column!r} has no value in any of them")
-        return found + self._rows.odd_rows.notes()
+        if self._rows.skipped:
+            found.append(f"left out {number_of(self._rows.skipped, 'doubtful row')}")
+        return found
 
     def later_headers(self) -> list[str]:
-        """Returns notes on the rows so far that were skipped as headers, or sent although they look like one."""
+        """Returns notes on the rows so far that were skipped as headers."""
         header, later, found = self._rows.header, self._rows.later_headers, list[str]()
         if header is None or later is None:
             return found
@@ -153,11 +128,6 @@ class TextInput:
             remedy = f"; use --header {header.line} if such rows are data, or --format lines if there is no header"
             found.append(
                 f"{rows} identical to the header, as in concatenated files: not sent{remedy if has_remedy else ''}"
-            )
-        if later.doubtful > 1 or later.first_doubtful not in (None, self._rows.second_header):
-            total = f" ({later.doubtful:,} such rows in all)" if later.doubtful > 1 else ""
-            found.append(
-                f"line {later.first_doubtful} was sent, although it looks like the header of another file{total}"
             )
         return found
 

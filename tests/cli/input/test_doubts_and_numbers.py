@@ -1,0 +1,184 @@
+"""An ordinary CSV file needs no option and has numbers. A doubtful one is refused before its first message."""
+
+import asyncio
+import gzip
+import json
+import os
+from decimal import Decimal
+from pathlib import Path
+
+import pytest
+
+from magnetar.cli.input import source
+from magnetar.cli.input.doubts import Doubtful
+from magnetar.cli.input.rows import Format, Reading, SentAs
+from magnetar.cli.input.source import InputFailed, read_files
+from magnetar.client.sync import LATEST, connect
+from testing.forked_standalone import standalone
+
+HEADER, DATA = "city,temperature,rain\n", "Rome,21,3\nOslo,4,5\n"
+ROWS = [{"city": "Rome", "temperature": 21, "rain": 3}, {"city": "Oslo", "temperature": 4, "rain": 5}]
+
+
+@pytest.fixture
+def groups(tmp_path):
+    def read(*texts, count=None, **options):
+        for at, text in enumerate(texts):
+            (tmp_path / f"{at}.csv").write_text(text)
+        files = [str(tmp_path / f"{at}.csv") for at in range(len(texts))]
+        return read_files(files, Reading(Format.csv, sent_as=SentAs.json, **options), count, False)
+
+    return read
+
+
+async def rows_of(groups):
+    return [json.loads(one, parse_float=Decimal) async for payloads, _ in groups for one in payloads]
+
+
+def table(values, separator=","):
+    return "".join(f'{at or "n"}{separator}"{one}"\n' for at, one in enumerate(["x", *values.split("|")]))
+
+
+@pytest.mark.parametrize(
+    ("text", "refusal", "options"),
+    [
+        (HEADER + DATA + "Total,25,8\n", "line 4 looks like a row of totals", {"doubtful": Doubtful.skip}),
+        (HEADER + DATA + ',"Grand Total:","1,025.50"\n\n', "line 4 .* totals.*--doubtful skip", {"count": 2}),
+        (HEADER + ",°C,mm\n" + DATA, "line 2 looks like a row of names or units", {"doubtful": Doubtful.skip}),
+        (HEADER + "unit,[deg],m2\n" + DATA, "line 2 .* units", {"doubtful": Doubtful.skip}),
+        ("Report,May 2025,draft\n" + HEADER + DATA, "line 2 .*--header 2", {"header_line": 2}),
+        ("Report,May,2025\n\n" + HEADER + DATA, "line 3 .*--header 3", {"header_line": 3}),
+    ],
+)
+async def test_a_doubtful_row_is_refused_until_an_option_settles_it(groups, text, refusal, options):
+    with pytest.raises(InputFailed, match=refusal):
+        await anext(groups(text))
+    assert await rows_of(groups(text, **options)) == ROWS
+
+
+@pytest.mark.parametrize(
+    ("text", "options"),
+    [
+        (HEADER + DATA + "Total,25,8\n", {"doubtful": Doubtful.send}),
+        ("country,2023,2024\n" + DATA + "Bern,1,2\n", {"header_line": 1}),
+        ("2025-05-01,login\n" + "2025-05-02,logout\n" * 3, {"header_line": 1}),
+        ("Staff,May\n\nname,city\nAnn,Rome\nBob,Oslo\n", {"header_line": 1}),
+    ],
+)
+async def test_a_doubtful_row_may_be_what_its_place_says(groups, text, options):
+    with pytest.raises(InputFailed, match=r"line \d looks like"):
+        await anext(groups(text))
+    assert len(await rows_of(groups(text, **options))) == 3
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        HEADER + DATA + "Total,Paris,8\nSumatra,Bali,9\nTotal,Lyon,\n",
+        HEADER + "Bern,-,NA\n" + DATA,
+        "a,b\nm,s\nl,m\n",
+        "name,zip\nAnn,SW1A\nBob,10115\n",
+        "name,city\n\nAnn,Rome\n\nBob,Oslo\n",
+    ],
+)
+async def test_data_that_only_resembles_a_doubtful_row_is_sent(groups, text):
+    assert len(await rows_of(groups(text))) == len(text.split()) - 1
+
+
+@pytest.mark.parametrize(
+    ("values", "separator", "wanted"),
+    [
+        ("9.5|120.50|2|-.5|1e-05|0.10000000000000000001", ",", "[9.5,120.50,2,-0.5,1e-05,0.10000000000000000001]"),
+        ("1||NA|null", ",", "[1,null,null,null]"),
+        ("1.234|2", ",", "[1.234,2]"),
+        ("1,200.50|1,300|7", ",", "[1200.50,1300,7]"),
+        ("1,50|1.200|1 000,25", ";", "[1.50,1200,1000.25]"),
+        ("1.5|1.200", ";", "[1.5,1.200]"),
+        ("|", ",", "[null,null]"),
+        ("10115|01067|", ",", '["10115","01067",""]'),
+        ("1|1234567890123456", ",", '["1","1234567890123456"]'),
+        ("12|12a|12E3|+491701234567", ",", '["12","12a","12E3","+491701234567"]'),
+        ("NA|DE|FR|7", ",", '["NA","DE","FR","7"]'),
+        ("٣|01.05.2025|10.0.0.1", ";", '["٣","01.05.2025","10.0.0.1"]'),
+    ],
+)
+async def test_a_column_is_numbers_or_text_as_a_whole(groups, values, separator, wanted):
+    found = [row["x"] for row in await rows_of(groups(table(values, separator)))]
+    assert repr(found) == repr(json.loads(wanted, parse_float=Decimal))
+
+
+@pytest.mark.parametrize(
+    ("values", "separator", "refusal", "mark", "wanted"),
+    [
+        ("7|1.234", ";", "line 3: '1.234' in column 'x' can be read in several ways", ",", 1234),
+        ("7|1,234", ",", "line 3: '1,234' .* several ways", ".", 1234),
+        ("7|1,5", ",", "line 3: '1,5' .* several ways", ",", Decimal("1.5")),
+        ("7|8|unknown", ",", "line 4: 'unknown' in column 'x' is not a plain number", None, None),
+        ("7.5|8|9 kg", ",", "line 4: '9 kg'", None, None),
+        ("7.5|1,5", ";", "line 3: '1,5'", None, None),
+        ("$5|$12.50", ",", r"line 2: '\$5'", None, None),
+    ],
+)
+async def test_a_doubtful_column_is_refused_until_an_option_settles_it(
+    groups, values, separator, refusal, mark, wanted
+):
+    text = table(values, separator)
+    with pytest.raises(InputFailed, match=f"{refusal}.*--text 'x'"):
+        await anext(groups(text))
+    assert [row["x"] for row in await rows_of(groups(text, are_numbers={"x": False}))] == values.split("|")
+    if mark:
+        assert (await rows_of(groups(text, decimal_mark=mark)))[-1]["x"] == wanted
+
+
+async def test_all_files_are_checked_first_and_share_their_types(groups):
+    assert await rows_of(groups("zip\n10115\n", "zip\n01067\n")) == [{"zip": "10115"}, {"zip": "01067"}]
+    with pytest.raises(InputFailed, match=r"1\.csv: line 4 looks like a row of totals"):
+        await anext(groups(HEADER + DATA, HEADER + DATA + "Sum,25,8\n"))
+
+
+async def test_a_pipe_that_stays_open_is_sent_with_the_types_of_its_first_rows(monkeypatch):
+    monkeypatch.setattr(source, "PIPE_WAIT_S", 0.01)
+    reading, writing = os.pipe()
+    try:
+        os.write(writing, (HEADER + DATA).encode())
+        found = read_files([f"/dev/fd/{reading}"], Reading(Format.csv, sent_as=SentAs.json), None, False)
+        assert list(map(json.loads, (await anext(found))[0])) == ROWS
+        os.write(writing, b"Bern,1.5,\nGraz,warm,1\n")
+        assert (await anext(found))[0] == [b'{"city":"Bern","temperature":1.5,"rain":null}']
+        with pytest.raises(InputFailed, match="line 5: 'warm'"):
+            await asyncio.wait_for(anext(found), 30)
+    finally:
+        os.close(reading)
+        os.close(writing)
+
+
+@pytest.mark.slow
+async def test_real_flights_have_the_values_that_duckdb_reads():
+    duckdb = pytest.importorskip("duckdb")
+    file = Path(__file__).parents[2] / "data" / "weather-2013-01.csv.gz"
+    found = read_files([str(file)], Reading(Format.csv, sent_as=SentAs.json), None, False)
+    rows = [json.loads(one) async for payloads, _ in found for one in payloads]
+    assert len(rows) == gzip.decompress(file.read_bytes()).count(b"\n") - 1
+    wanted = duckdb.sql(f"FROM read_csv('{file}', nullstr='NA', types={{'time_hour': 'VARCHAR'}})")
+    assert rows == wanted.to_arrow_table().to_pylist()
+
+
+@pytest.mark.process
+def test_a_file_needs_no_option_and_takes_the_types_of_its_topic(magnetar, tmp_path):
+    def produce(topic, text, *options):
+        (tmp_path / "rows.CSV").write_text(text)
+        return magnetar.call("produce", topic, tmp_path / "rows.CSV", *options, "-s", address)
+
+    def stored(topic):
+        with client.reader(topic, stop=LATEST) as reader:
+            return [one.payload[one.payload.index(b"{") :].decode() for one in reader]
+
+    with standalone() as address, connect(address) as client:
+        assert produce("items", "price,zip\n9.50,01067\n").code == produce("items", "price,zip\n2,10115\n").code == 0
+        assert produce("items", "price,zip\n007,1\n").is_refused(1, "line 2: '007' in column 'price'")
+        assert stored("items") == ['{"price":9.50,"zip":"01067"}', '{"price":2,"zip":"10115"}']
+        fields = {"price": {"type": ["number", "null"]}, "zip": {"type": "string"}}
+        (tmp_path / "schema.json").write_text(json.dumps({"type": "object", "properties": fields}))
+        assert magnetar.call("schemas", "register", "typed-value", tmp_path / "schema.json", "-s", address).code == 0
+        assert produce("typed", "price,zip\n2,10115\n", "--schema").code == 0
+        assert stored("typed") == ['{"price":2,"zip":"10115"}']
