@@ -11,11 +11,12 @@ from uuid import UUID, uuid4
 import pyarrow as pa
 import pytest
 
-from magnetar.client import LATEST, InvalidArgument, MagnetarError
+from magnetar.client import LATEST, InvalidArgument, MagnetarError, MessageTooLarge
 from magnetar.client._schema.registry import Schemas
 from magnetar.client.sync import connect
 from magnetar.pipelines import read_table, write_table
 from testing.forked_standalone import standalone
+from testing.generated_frames import check_round_trips
 
 pytestmark = pytest.mark.process
 
@@ -87,11 +88,14 @@ def test_later_rows_replace_those_of_their_keys_and_nan_is_not_null(client, topi
         ({"k": [1], "K": [2]}, "more than their case"),
         ({"k": [1], "at": pa.array([1], pa.timestamp("ns"))}, "round its times"),
         ({"k": [1], "span": pa.array([(1, 1, 1)], pa.month_day_nano_interval())}, "cannot be published unchanged"),
+        ({"k": [1, 2], "due": [NOON.date(), NOON]}, "column due cannot be published unchanged.*row=`1`"),
+        ({"k": [1], "opens": [[time(9, tzinfo=UTC)]]}, "column opens cannot be published unchanged"),
+        ({"k": range(5000), "to": pa.array([0] * 4999 + [2**31 - 1], pa.date32())}, "JSON cannot hold"),
     ],
 )
 def test_a_table_that_would_change_is_refused_before_anything_is_sent(client, topic, columns, problem):
     with pytest.raises(InvalidArgument, match=problem):
-        write_table(topic, pa.table(columns), key="k", client=client)
+        write_table(topic, columns, key="k", client=client)
     assert not any(topic in name for name in client.admin.topics.list())
 
 
@@ -124,6 +128,10 @@ def test_the_format_of_an_existing_topic_is_kept(client, topic):
         (pa.array([1], pa.duration("us")), pa.array([2], pa.duration("s"))),
         (pa.array([[1.5]]), pa.array([[2]])),
         (pa.array([[1]]), pa.array([[]])),
+        (pa.array([[{"a": NOON}]]), pa.array([[]])),
+        (pa.array([2**62]), pa.array([Decimal("1.5")])),
+        (pa.array([[0.1, 16777217.0]]), pa.array([[0.5]], pa.list_(pa.float32()))),
+        (pa.array([{"a": 0.1}]), pa.array([{"a": 0.5}], pa.struct([("a", pa.float32())]))),
     ],
 )
 def test_a_table_with_other_inferred_types_changes_no_value(client, topic, first, second):
@@ -137,6 +145,7 @@ def test_a_table_with_other_inferred_types_changes_no_value(client, topic, first
     [
         (pa.array(["x"]), pa.array([1.5])),
         (pa.array([["x"]]), pa.array([[1.5]])),
+        (pa.array([2**60 + 1]), pa.array([1.5])),
         (pa.array([Decimal("1.5")]), pa.array([0.25])),
         (pa.array([1], pa.duration("s")), pa.array([1], pa.duration("us"))),
         (pa.array([1]), pa.array([1], pa.duration("us"))),
@@ -218,6 +227,30 @@ def test_a_polars_frame_is_read_back_equal(client, topic):
     write_table(topic, frame, key="id", client=client)
     found = polars.from_arrow(read_table(topic, client=client))
     assert (found.schema, found.to_dicts()) == (frame.schema, frame.to_dicts())
+
+
+def test_a_row_that_is_too_large_or_a_key_of_another_type_is_refused_before_any_row_is_sent(client, topic):
+    write_table(topic, {"k": [0], "text": ["a"]}, key="k", client=client)
+    with pytest.raises(MessageTooLarge):
+        write_table(topic, {"k": range(5000), "text": ["a"] * 4999 + ["a" * (6 << 20)]}, key="k", client=client)
+    with pytest.raises(InvalidArgument, match="earlier keys would not match"):
+        write_table(topic, {"k": [0, 0.5]}, key="k", client=client)
+    assert len(read_table(topic, client=client)) == 1
+
+
+def test_polars_categories_are_published_inside_lists_and_structs(client, topic):
+    polars = pytest.importorskip("polars")
+    sales = polars.DataFrame({"shop": [1, 1], "kind": polars.Series(["tea", "cake"], dtype=polars.Categorical)})
+    frame = sales.group_by("shop").agg("kind", counts=polars.col("kind").value_counts())
+    write_table(topic, frame, client=client)
+    assert read_table(topic, client=client).to_pylist() == frame.to_dicts()
+
+
+@pytest.mark.parametrize("seed", range(2 * int(os.environ.get("EXAMPLES_FACTOR", "1"))))
+def test_generated_python_values_arrive_unchanged_or_are_refused(client, seed):
+    polars = pytest.importorskip("polars")
+    check_round_trips(client, dict, dict, seed)
+    check_round_trips(client, polars.DataFrame, lambda frame: frame.to_dict(as_series=False), seed)
 
 
 CELL = """

@@ -3,13 +3,16 @@
 import os
 import subprocess
 import sys
+from pathlib import Path
 
 from testing.forked_standalone import standalone
 
 PROGRAM = """
+import os
 import warnings
 import pandas as pd
 from magnetar.pipelines import read_table, write_table
+from testing.generated_frames import check_round_trips
 
 frame = pd.DataFrame({
     "id": [1, 2, 3],
@@ -33,6 +36,13 @@ with warnings.catch_warnings(record=True) as caught:
     write_table("filtered", frame.iloc[[2, 0]])
     write_table("summary", frame[["delay"]].describe())
 assert [one.filename for one in caught if "index" in str(one.message)] == ["<string>"], caught
+
+def lists(frame):
+    return {name: [None if pd.isna(one) is True else one for one in column.tolist()] for name, column in frame.items()}
+
+for seed in range(2 * int(os.environ.get("EXAMPLES_FACTOR", "1"))):
+    check_round_trips(None, pd.DataFrame, lists, seed)
+    check_round_trips(None, lambda columns: pd.DataFrame(columns, dtype=object), lists, seed)
 """
 
 
@@ -42,5 +52,9 @@ def test_a_frame_is_read_back_with_its_nulls_times_and_index(tmp_path):
         [sys.executable, "-m", "pip", "install", "-q", "--no-deps", "--target", tmp_path, *packages], check=True
     )
     with standalone() as address:
-        environment = {**os.environ, "MAGNETAR_SERVER": address, "PYTHONPATH": str(tmp_path)}
+        environment = {
+            **os.environ,
+            "MAGNETAR_SERVER": address,
+            "PYTHONPATH": f"{tmp_path}:{Path(__file__).parents[2]}",
+        }
         subprocess.run([sys.executable, "-c", PROGRAM], env=environment, check=True)

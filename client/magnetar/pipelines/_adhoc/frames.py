@@ -9,9 +9,8 @@ follows earlier ones therefore takes their types where it can, and is refused if
 
 import base64
 import json
-import sys
 from collections import Counter
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
 from decimal import Decimal
 from typing import Any
@@ -25,8 +24,11 @@ from magnetar.client import InvalidArgument, Schema
 from magnetar.pipelines._model import value_types as plain
 
 ARROW_SCHEMA = "arrowSchema"
+BIGINT_DIGITS = 19
 _ORDER = b"magnetar.order"
 """The key, in the metadata of a field with ordered categories, of these categories as a serialized record batch."""
+_LONG = b"magnetar.long"
+"""The key that marks a field which has had an integer that no double holds."""
 
 _SCALARS = (
     (kinds.is_boolean, plain.BOOLEAN),
@@ -60,40 +62,18 @@ _JSON_TYPES: dict[pa.DataType, tuple[list[str], dict[str, str]]] = {
 _CAST_ERRORS = (pa.ArrowInvalid, pa.ArrowNotImplementedError, pa.ArrowTypeError)
 
 
-def arrow_table(frame: Any) -> pa.Table:
-    """Raises InvalidArgument. It imports neither pandas nor Polars."""
-    pandas = sys.modules.get("pandas")
-    try:
-        if pandas is not None and isinstance(frame, pandas.DataFrame):
-            return pa.Table.from_pandas(frame, preserve_index=any(name is not None for name in frame.index.names))
-        return frame if isinstance(frame, pa.Table) else pa.table(frame)
-    except (TypeError, ValueError, pa.ArrowException) as error:
-        raise InvalidArgument(
-            f"the table must be a pandas, Polars or Arrow table with typed columns: {error}"
-        ) from None
-
-
-def loses_labels(frame: Any) -> bool:
-    """Returns whether `arrow_table` leaves out an index that has more than the numbers of the rows."""
-    pandas = sys.modules.get("pandas")
-    if pandas is None or not isinstance(frame, pandas.DataFrame):
-        return False
-    is_unnamed = all(name is None for name in frame.index.names)
-    return is_unnamed and frame.index.inferred_type not in ("integer", "empty")
-
-
 def plain_table(table: pa.Table) -> pa.Table:
     """Returns the same values in plain types. Raises InvalidArgument if that would change a value."""
     _check_names(table.column_names)
     columns = []
     for field, column in zip(table.schema, table.columns, strict=True):
         try:
-            values = column.cast(_with_plain_values(field.type)) if kinds.is_dictionary(field.type) else column
-            columns.append(values.cast(_plain_type(field.type, 0)))
+            columns.append(column.cast(_with_plain_values(field.type)).cast(_plain_type(field.type, 0)))
         except _CAST_ERRORS as error:
+            has_nanoseconds = any(getattr(one, "unit", "") == "ns" for one in _scalars(field.type))
+            remedy = "round its times to microseconds" if has_nanoseconds else "cast it to another type"
             raise InvalidArgument(
-                f"the column {field.name} cannot be published unchanged: cast it to another type, or round its times "
-                f"to microseconds (type=`{field.type}` cause=`{error}`)"
+                f"the column {field.name} cannot be published unchanged: {remedy} (type=`{field.type}` cause=`{error}`)"
             ) from None
     return pa.table(columns, names=table.column_names)
 
@@ -109,7 +89,25 @@ def _check_names(names: list[str]) -> None:
 
 def _with_plain_values(type: pa.DataType) -> pa.DataType:
     """pyarrow cannot decode a dictionary of string views, which Polars uses, in one step."""
-    return pa.dictionary(type.index_type, _plain_type(type.value_type, 0))
+    if kinds.is_dictionary(type):
+        return pa.dictionary(type.index_type, _plain_type(type.value_type, 0))
+    return _with_parts(type, lambda part: _with_plain_values(part.type))
+
+
+def _with_parts(type: pa.DataType, convert: Callable[[pa.Field], pa.DataType]) -> pa.DataType:
+    """Returns a list, map or struct with other types for its parts. Any other type stays as it is."""
+    if kinds.is_struct(type):
+        return pa.struct([one.with_type(convert(one)) for one in type])
+    if kinds.is_map(type):
+        return pa.map_(*(one.with_type(convert(one)) for one in (type.key_field, type.item_field)))
+    if not _is_list(type):
+        return type
+    item = type.value_field.with_type(convert(type.value_field))
+    return pa.large_list(item) if kinds.is_large_list(type) else pa.list_(item, getattr(type, "list_size", -1))
+
+
+def _is_list(type: pa.DataType) -> bool:
+    return bool(kinds.is_list(type) or kinds.is_large_list(type) or kinds.is_fixed_size_list(type))
 
 
 def _plain_type(type: pa.DataType, depth: int) -> pa.DataType:
@@ -122,7 +120,7 @@ def _plain_type(type: pa.DataType, depth: int) -> pa.DataType:
     if depth < plain.NESTING_MAX - 1:
         if kinds.is_map(type) and _plain_type(type.key_type, depth) == plain.VARCHAR:
             return pa.map_(plain.VARCHAR, _plain_type(type.item_type, depth + 1))
-        if kinds.is_list(type) or kinds.is_large_list(type) or kinds.is_fixed_size_list(type):
+        if _is_list(type):
             return pa.list_(_plain_type(type.value_type, depth + 1))
         if kinds.is_struct(type):
             _check_names([field.name for field in type])
@@ -141,7 +139,29 @@ def original_schema(table: pa.Table) -> pa.Schema:
             order = table[at].cast(_with_plain_values(field.type)).combine_chunks().dictionary
             stored = pa.record_batch([order], ["order"]).serialize().to_pybytes()
             schema = schema.set(at, field.with_metadata({**(field.metadata or {}), _ORDER: stored}))
+        elif any(_has_long_integers(one) for one in _leaves(table[at].chunks)):
+            schema = schema.set(at, _marked_as_long(field))
     return schema
+
+
+def _has_long_integers(values: pa.Array) -> bool:
+    bounds = compute.min_max(values).as_py().values() if values.type == plain.BIGINT else ()
+    return any(abs(one or 0) > 1 << 53 for one in bounds)
+
+
+def _marked_as_long(field: pa.Field) -> pa.Field:
+    return field.with_metadata({**(field.metadata or {}), _LONG: b""})
+
+
+def _leaves(arrays: Iterable[pa.Array]) -> Iterator[pa.Array]:
+    """Yields the innermost values of some arrays."""
+    for one in arrays:
+        if kinds.is_map(one.type):
+            yield from _leaves([one.items])
+        elif kinds.is_struct(one.type) or _is_list(one.type):
+            yield from _leaves(one.flatten() if kinds.is_struct(one.type) else [one.flatten()])
+        else:
+            yield one
 
 
 def stored_schema(schema: Schema) -> pa.Schema | None:
@@ -163,6 +183,10 @@ def appended(table: pa.Table, original: pa.Schema, former: pa.Schema) -> tuple[p
             continue
         try:
             common, column = _common(before.with_name(field.name), field, table[at])
+            if _LONG in (before.metadata or {}):
+                if _doubles(common.type) > _doubles(before.type):
+                    raise pa.ArrowInvalid("a double would round an earlier integer")
+                common = _marked_as_long(common)
         except _CAST_ERRORS:
             raise InvalidArgument(
                 f"the column {field.name} does not fit the type that it has in the topic's earlier rows: cast it to "
@@ -181,6 +205,9 @@ def _common(before: pa.Field, field: pa.Field, column: pa.ChunkedArray) -> tuple
         return field, column
     if column.null_count == len(column):
         return before.with_nullable(True), pa.chunked_array([pa.nulls(len(column), known)])
+    if (filled := _filled(field.type, before.type)) != field.type:  # Empty lists have items of the type null.
+        column = pa.chunked_array([column.to_pylist()], _plain_type(filled, 0))
+        return _common(before, field.with_type(filled), column)
     if _units(before.type) != _units(field.type):  # The integers of a duration mean nothing without their unit.
         if not (kinds.is_duration(before.type) and kinds.is_duration(field.type)):
             raise pa.ArrowInvalid("the unit has changed")
@@ -189,13 +216,26 @@ def _common(before: pa.Field, field: pa.Field, column: pa.ChunkedArray) -> tuple
         return field, column
     wider = plain.merged(known, column.type)
     holds_both = plain.JSON not in _scalars(wider) and not kinds.is_timestamp(known)
-    if holds_both or pa.null() in _scalars(field.type):  # Empty lists have items of the type null.
-        with suppress(*_CAST_ERRORS):
-            if (narrowed := column.cast(known)).cast(column.type).equals(column):
-                return before.with_nullable(True), narrowed
     if not holds_both:
         raise pa.ArrowInvalid("no type holds both")
+    with suppress(*_CAST_ERRORS):
+        if (narrowed := column.cast(known)).cast(column.type).equals(column):
+            return before.with_nullable(True), narrowed
     return (field, column) if wider == column.type else (pa.field(field.name, wider), column.cast(wider))
+
+
+def _filled(type: pa.DataType, before: pa.DataType) -> pa.DataType:
+    """Returns a type whose parts without any value have the types that they had before."""
+    if kinds.is_null(type):
+        return before
+    if _is_list(type) and _is_list(before):
+        return _with_parts(type, lambda item: _filled(item.type, before.value_type))
+    earlier = {one.name: one.type for one in before} if kinds.is_struct(before) else {}
+    return _with_parts(type, lambda part: _filled(part.type, earlier.get(part.name, part.type)))
+
+
+def _doubles(type: pa.DataType) -> int:
+    return sum(map(kinds.is_floating, _scalars(type)))
 
 
 def _units(type: pa.DataType) -> set[str]:
@@ -258,7 +298,12 @@ def _json_type(type: pa.DataType) -> dict[str, Any]:
     if kinds.is_struct(type):
         return {"type": ["object", "null"], "properties": {field.name: _json_type(field.type) for field in type}}
     if kinds.is_decimal(type):
-        return {"type": ["string", "null"], "format": "decimal", "sqlType": f"DECIMAL({type.precision},{type.scale})"}
+        integers = ["integer"] if type.precision - type.scale >= BIGINT_DIGITS else []  # Earlier rows may have them.
+        return {
+            "type": ["string", *integers, "null"],
+            "format": "decimal",
+            "sqlType": f"DECIMAL({type.precision},{type.scale})",
+        }
     names, keywords = _JSON_TYPES[type]
     return {"type": [*names, "null"], **keywords}
 
@@ -287,7 +332,7 @@ def with_original_types(table: pa.Table, schema: Schema) -> pa.Table:
     unfit, is_pandas = set(), original.pandas_metadata is not None
     for field in original:
         if (at := table.schema.get_field_index(field.name)) >= 0:
-            own = {key: value for key, value in (field.metadata or {}).items() if key != _ORDER}
+            own = {key: value for key, value in (field.metadata or {}).items() if key not in (_ORDER, _LONG)}
             try:
                 column = _cast_back(table[at], field, sorts_categories=is_pandas)
                 table = table.set_column(at, field.with_metadata(own) if own else field.remove_metadata(), column)
@@ -308,7 +353,7 @@ def _cast_back(column: pa.ChunkedArray, field: pa.Field, *, sorts_categories: bo
     if kinds.is_dictionary(type):
         return pa.chunked_array([_with_categories(column.combine_chunks(), field, sorts=sorts_categories)])
     found = column.cast(type)
-    if kinds.is_floating(type) and _values(found.cast(own)) != _values(column):
+    if _doubles(type) and _values(found.cast(own)) != _values(column):
         raise pa.ArrowInvalid("the values need more precision")
     return found
 
@@ -329,6 +374,7 @@ def _with_categories(values: pa.Array, field: pa.Field, *, sorts: bool) -> pa.Ar
     )
 
 
-def _values(column: pa.ChunkedArray) -> pa.Array:
-    """Returns the bits of doubles, which are equal for NaN too."""
-    return column.fill_null(0.0).combine_chunks().view(pa.int64())
+def _values(column: pa.ChunkedArray) -> list[pa.Array]:
+    """Returns the bits of the doubles in a column, which are equal for NaN too."""
+    leaves = _leaves([column.combine_chunks()])
+    return [one.fill_null(0.0).view(pa.int64()) for one in leaves if kinds.is_floating(one.type)]

@@ -3,21 +3,24 @@
 import json
 import warnings
 from contextlib import suppress
+from itertools import batched
 from typing import TYPE_CHECKING, Any
+
+import pyarrow as pa
 
 from magnetar.client import Client, InvalidArgument, MagnetarError, QueueFull, Schema, SchemaMismatch, TopicNotFound
 from magnetar.client._tooling.connections import asyncio_client_of, portal_of
+from magnetar.client._tooling.producers import validate
 from magnetar.client._tooling.schemas import VALUE_SUFFIX
 from magnetar.client._tooling.values import full_topic
 from magnetar.client.schema import prefix_of
 from magnetar.pipelines._adhoc.clients import blocking_client
+from magnetar.pipelines._adhoc.frame_input import arrow_table, loses_labels
 from magnetar.pipelines._adhoc.frames import (
     appended,
-    arrow_table,
     guarded_columns,
     json_rows,
     json_schema,
-    loses_labels,
     original_schema,
     plain_table,
     retyped_columns,
@@ -26,8 +29,6 @@ from magnetar.pipelines._adhoc.frames import (
 from magnetar.pipelines._model.json_values import json_text, key_text
 
 if TYPE_CHECKING:
-    import pyarrow as pa
-
     from magnetar.client import SubjectDescription, sync
     from magnetar.client.app import SharedClient
 
@@ -60,6 +61,7 @@ def write_table(
     Raises:
         InvalidArgument: A column cannot be published without changing one of its values or those of earlier rows, or a
             key is null. Nothing was sent.
+        MessageTooLarge: A row is too large. Nothing was sent.
         MagnetarError: The columns do not fit the topic's schema, or a row was not stored. Earlier rows may be stored.
     """
     topic, original = full_topic(topic), arrow_table(table)
@@ -70,23 +72,41 @@ def write_table(
         raise InvalidArgument(f"the key column has nulls: fill them, or leave out key= (key=`{key}`)")
     if loses_labels(table):
         warnings.warn("the index is not published, because it has no name: name it with rename_axis()", stacklevel=2)
+    messages = _messages(plain, key)
     with blocking_client(client) as opened:
-        schema = original_schema(original)
-        prefix, plain = portal_of(opened).run(_register(asyncio_client_of(opened), topic, plain, schema))
+        portal, own = portal_of(opened), asyncio_client_of(opened)
+        prefix, typed = portal.run(_register(own, topic, plain, original_schema(original), key))
+        messages = messages if typed is plain or typed.equals(plain) else _messages(typed, key)
+        portal.run(_validate(own, topic, prefix, messages))
         with opened.producer(topic) as producer:
-            for batch in plain.to_batches(BATCH_ROWS):
-                for row in json_rows(batch):
-                    payload, own = prefix + json_text(row).encode(), None if key is None else key_text(row[key])
+            for batch in batched(messages, BATCH_ROWS, strict=False):
+                for payload, own_key in batch:
                     try:
-                        producer.send_nowait(payload, key=own)
+                        producer.send_nowait(prefix + payload, key=own_key)
                     except QueueFull:
                         producer.flush()
-                        producer.send_nowait(payload, key=own)
+                        producer.send_nowait(prefix + payload, key=own_key)
                 producer.flush()
     return len(plain)
 
 
-async def _register(client: Client, topic: str, table: pa.Table, original: pa.Schema) -> tuple[bytes, pa.Table]:
+def _messages(table: pa.Table, key: str | None) -> list[tuple[bytes, str | None]]:
+    """Converts all rows at once, so that none is sent if one is refused. Raises InvalidArgument."""
+    rows = (row for batch in table.to_batches(BATCH_ROWS) for row in json_rows(batch))
+    return [(json_text(row).encode(), None if key is None else key_text(row[key])) for row in rows]
+
+
+async def _validate(client: Client, topic: str, prefix: bytes, messages: list[tuple[bytes, str | None]]) -> None:
+    """Raises the error with which the producer would refuse a message, for example for its size."""
+    async with client.producer(topic) as producer:
+        for batch in batched(messages, BATCH_ROWS, strict=False):
+            rows = [(prefix + payload, key, None, None, None, None) for payload, key in batch]
+            await validate(producer, rows, is_scheduled=False)
+
+
+async def _register(
+    client: Client, topic: str, table: pa.Table, original: pa.Schema, key: str | None
+) -> tuple[bytes, pa.Table]:
     """Registers the schema, unless that would change how the stored messages are read.
 
     If the registry refuses it, another call may have registered a schema meanwhile, so the table takes those types.
@@ -107,6 +127,11 @@ async def _register(client: Client, topic: str, table: pa.Table, original: pa.Sc
             if has_messages or refusal is not None:
                 try:
                     typed, schema = appended(table, original, former)
+                    if key in retyped_columns(schema, former) and former.field(key).type != pa.null():
+                        raise InvalidArgument(
+                            f"the key column {key} needs another type, in which earlier keys would not match: cast it "
+                            f"to {former.field(key).type}, or write to a new topic"
+                        )
                 except InvalidArgument:
                     if has_messages:
                         raise
