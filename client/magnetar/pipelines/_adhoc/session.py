@@ -32,7 +32,7 @@ from magnetar.pipelines._model.sql.enum_order import with_enum_order
 from magnetar.pipelines._model.sql.hidden_columns import hiding
 from magnetar.pipelines._model.value_types import quoted
 from magnetar.pipelines._runtime.compacted_topics import is_table
-from magnetar.pipelines._sql.decimal_division import division_notice
+from magnetar.pipelines._sql.decimals import exact_query
 from magnetar.pipelines._sql.opaque_fields import checked_guards, enum_columns, opaque_names
 from magnetar.pipelines._sql.queries import SETTINGS
 
@@ -83,7 +83,8 @@ class QuerySession:
         self.connection = stack.enter_context(_connect(self.folder, options.memory))
         self._streams = {scan: _Stream(scan) for scan in scans}
         self._reported: set[str] = set()
-        self._examined: int | None = None
+        self._exact = -1, ""
+        """The version of the columns, and the query for their types."""
         stack.callback(self._close_streams)
         self._planner = stack.enter_context(self.connection.cursor())
         """Columns can change while `connection` runs the query, so the query is checked on another connection."""
@@ -160,7 +161,10 @@ class QuerySession:
         """Runs the query on the topics' current tables. Raises ColumnsChanged, duckdb.Error or MagnetarError."""
         try:
             self.connection.execute(f"DROP TABLE IF EXISTS {RESULT}")
-            self.connection.sql(self._query).create_view(f"{OWN}query")
+            if self._exact[0] != self._version:
+                is_mirrored = any(scan.rows.columns.is_mirrored for scan in self.scans)
+                self._exact = self._version, exact_query(self.connection, self._query, is_mirrored=is_mirrored)
+            self.connection.sql(self._exact[1]).create_view(f"{OWN}query")
             self.connection.execute(f"CREATE TEMP TABLE {RESULT} AS FROM {OWN}query")
         except (duckdb.Error, RuntimeError) as error:
             # DuckDB reports an exception of a stream, and Ctrl-C, as errors of its own.
@@ -171,7 +175,7 @@ class QuerySession:
             raise
         finally:
             self._close_streams()
-        remarks = [*(one for scan in self.scans for one in self._remarks(scan.rows)), *self._division_remarks()]
+        remarks = [one for scan in self.scans for one in self._remarks(scan.rows)]
         for remark in (one for one in remarks if one not in self._reported):
             self._reported.add(remark)
             self._options.report(remark)
@@ -180,14 +184,6 @@ class QuerySession:
     def _close_streams(self) -> None:
         for stream in self._streams.values():
             stream.close()
-
-    def _division_remarks(self) -> list[str]:
-        """Returns the notice for a division of decimals. The query is examined again only if the columns change."""
-        if self._examined == self._version or self.statement.describes or self.statement.summarizes:
-            return []
-        self._examined = self._version
-        notice = division_notice(self._planner, self._query, [scan.rows.input for scan in self.scans])
-        return [notice] if notice else []
 
     def _remarks(self, rows: TopicRows) -> Iterator[str]:
         if rows.skipped:
@@ -226,7 +222,7 @@ class QuerySession:
         elif mixed and re.search("JSON|numerical", text):
             text = f"{text.rstrip('.')}. {mixed[0]} has values of several types: use TRY_CAST(... AS DOUBLE)"
         elif re.match("No function matches|Cannot compare", text) and "VARCHAR" in text:
-            text += " Times in JSON and all values from CSV are text: write day::DATE or TRY_CAST(price AS DOUBLE)"
+            text += " Text needs a cast, and times in JSON are text: write day::DATE or TRY_CAST(price AS DOUBLE)"
         return InvalidArgument(text)
 
 

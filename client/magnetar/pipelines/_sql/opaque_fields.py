@@ -313,10 +313,7 @@ def _traced(
             names = cursor.sql(query).columns
         except duckdb.Error:
             return [], {}
-        tree = with_marked_casts(syntax_tree(query))
-        if (found := _plan(cursor, tree))["error"]:
-            _replace_table_functions(cursor, tree)
-            found = _plan(cursor, tree)
+        found = serialized_plan(cursor, with_marked_casts(syntax_tree(query)))
     if not found["error"]:
         uses, results = uses_in(found["plans"][0], tables)
         return uses, dict(zip(names, results, strict=False))
@@ -328,6 +325,14 @@ def _traced(
     return [], {}
 
 
+def serialized_plan(cursor: duckdb.DuckDBPyConnection, tree: Node) -> Node:
+    """Returns DuckDB's plan of a query, or its error, as JSON. It may change the tree."""
+    if (found := _plan(cursor, tree))["error"]:
+        _replace_table_functions(cursor, tree)
+        found = _plan(cursor, tree)
+    return found
+
+
 def _plan(cursor: duckdb.DuckDBPyConnection, tree: Node) -> Node:
     [[text]] = cursor.execute("SELECT json_serialize_plan(?)", [query_text(tree)]).fetchall()
     return dict(json.loads(text))
@@ -337,7 +342,8 @@ def _replace_table_functions(cursor: duckdb.DuckDBPyConnection, tree: Node) -> N
     """Replaces functions such as `read_csv`, whose plans DuckDB cannot serialise, by empty tables."""
     for at, one in enumerate([one for one in nodes(tree) if one.get("type") == "TABLE_FUNCTION"]):
         with suppress(duckdb.BinderException):  # The function reads columns of the query.
-            cursor.execute(f"CREATE TEMP TABLE {OWN}{at} AS {query_text(select([expression('*')], one))} LIMIT 0")
+            rows = query_text(select([expression("*")], one))
+            cursor.execute(f"CREATE OR REPLACE TEMP TABLE {OWN}{at} AS {rows} LIMIT 0")
             alias = one["alias"] or one["function"]["function_name"]
             one.clear()
             one.update(table(f"{OWN}{at}", alias))

@@ -23,12 +23,12 @@ from magnetar.pipelines._model.sql.message_columns import check_stored
 from magnetar.pipelines._model.steps import SqlStep, TableInput
 from magnetar.pipelines._model.topic_schema import NO_SCHEMA, Shape, TopicSchema
 from magnetar.pipelines._model.value_types import NULL, ValueType, merged
-from magnetar.pipelines._sql.decimal_division import division_notice
+from magnetar.pipelines._sql.decimals import create_views, exact_query
 from magnetar.pipelines._sql.field_uses import guarded_fields
 from magnetar.pipelines._sql.growing_columns import GrowingColumns, Part, note_origins
 from magnetar.pipelines._sql.number_types import RowNumbers, SharedNumbers
 from magnetar.pipelines._sql.opaque_fields import source_types
-from magnetar.pipelines._sql.query_plans import inputs_of
+from magnetar.pipelines._sql.query_plans import inputs_of, reads_mirror
 from magnetar.pipelines._sql.query_results import target_type
 from magnetar.pipelines._sql.row_queries import RowQuery, check_columns, explained
 from magnetar.pipelines._sql.running.step import RunningStep
@@ -334,6 +334,15 @@ class Queries:
         """Returns what the state of each running query depends on, if that is known. Raises InvalidArgument."""
         return {one.step.name: text for one in self._running if one in self._with_columns and (text := one.definition)}
 
+    def rewrites_decimals(self, step: SqlStep) -> bool:
+        """Returns whether DuckDB by itself, as before release 0.7.0, would round some values of a query."""
+        if not self._columns.keys() >= {*step.topics}:
+            return False
+        with self._connection.cursor() as cursor:
+            create_views(cursor, {one.name: one.types for one in inputs_of(step, self._columns)})
+            is_mirrored = reads_mirror(step, self._columns)
+            return exact_query(cursor, step.query, is_mirrored=is_mirrored, widens=False) != step.query
+
     def check_step(self, name: str) -> None:
         """Raises InvalidArgument if a query does not fit the known columns."""
         for one in self._with_columns:
@@ -502,13 +511,14 @@ class Queries:
                     step.windows.use(self._inputs[topic].name, empty, columns)
         for step in self.windows:
             step.forms.use(self._columns)
+            step.windows.retype(is_mirrored=reads_mirror(step.step, self._columns))
         for one in self._running:
             if topic in one.step.topics:
                 one.use(self._columns)
         for query in self._steps:
             query.forms.use(self._columns)
             if topic in query.topics and self._columns.keys() >= {*query.topics}:
-                query.use(self._types_in(query.step))
+                query.use(self._types_in(query.step), is_mirrored=reads_mirror(query.step, self._columns))
 
     def _check(self, topic: str, *, strict: bool = True) -> None:
         """Raises InvalidArgument if a query that reads the topic does not fit its columns or its target."""
@@ -522,8 +532,6 @@ class Queries:
         as_json = any(self._columns[topic].infers_nested for topic in one.step.topics)
         check_columns(one.step, self._result_types(one), self._results, strict=strict, nested_as_json=as_json)
         note_origins(self._connection, one.step, self._columns, self._results)
-        if notice := division_notice(self._connection, one.step.query, list(inputs_of(one.step, self._columns))):
-            self._results.report_once(f"{notice} (step=`{one.step.name}`)")
         if one.step.target in self._columns:
             self.add_columns(one.step.target, self._schema_of(one.step.target))
 

@@ -18,7 +18,8 @@ from magnetar.pipelines._model.columns import TopicColumns
 from magnetar.pipelines._model.field_paths import FieldPath, path_text, with_types
 from magnetar.pipelines._model.guards import Guard
 from magnetar.pipelines._model.steps import SqlStep, TableInput
-from magnetar.pipelines._model.value_types import ValueType, quoted
+from magnetar.pipelines._model.value_types import ValueType
+from magnetar.pipelines._sql.decimals import create_views, exact_query
 from magnetar.pipelines._sql.opaque_fields import QueryInput, checked_guards
 
 _UNKNOWN = "unknown"
@@ -142,17 +143,23 @@ class QueryPlans:
         columns = self._with_types(types)
         with self._connection.cursor() as cursor:
             try:
-                for name, _, _, listed in inputs_of(self._step, columns):
-                    nulls = ", ".join(f"NULL::{type} AS {quoted(column)}" for column, type in listed.items())
-                    cursor.execute(f"CREATE TEMP VIEW {quoted(name)} AS SELECT {nulls}")
-                results = list(map(str, cursor.sql(self._step.query).types))
-                [[text]] = cursor.execute("SELECT json_serialize_plan(?)", [self._step.query]).fetchall()
+                tables = {one.name: one.types for one in inputs_of(self._step, columns)}
+                create_views(cursor, tables)
+                query, is_mirrored = self._step.query, reads_mirror(self._step, columns)
+                if is_mirrored or re.search("(?i)DECIMAL|NUMERIC", f"{query} {tables}"):
+                    query = exact_query(cursor, query, is_mirrored=is_mirrored, widens=False)
+                results = list(map(str, cursor.sql(query).types))
+                [[text]] = cursor.execute("SELECT json_serialize_plan(?)", [query]).fetchall()
             except duckdb.Error:
                 return None
         if (plans := json.loads(text).get("plans")) is None:  # Some table functions cannot be serialised.
             named = [str(type) for path, type in types.items() if path[0].lower() in self._step.query.lower()]
             return Plan(results, Counter([Call(_UNKNOWN, tuple(named), "", follows_aggregate=True)]))
         return Plan(results, Counter(call for plan in plans for call in _calls(plan)[0]))
+
+
+def reads_mirror(step: SqlStep, columns: Mapping[str, TopicColumns]) -> bool:
+    return any(columns[topic].is_mirrored for topic in step.topics if topic in columns)
 
 
 def inputs_of(step: SqlStep, columns: Mapping[str, TopicColumns]) -> Iterator[QueryInput]:

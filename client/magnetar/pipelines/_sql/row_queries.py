@@ -26,9 +26,10 @@ from magnetar.pipelines._model.sql.python_functions import function_failure
 from magnetar.pipelines._model.sql.tumble import EXAMPLE
 from magnetar.pipelines._model.steps import SqlStep
 from magnetar.pipelines._model.value_types import JSON
+from magnetar.pipelines._sql.decimals import exact_query
 from magnetar.pipelines._sql.number_types import RowNumbers
 from magnetar.pipelines._sql.query_results import results_of, rows_of, target_type
-from magnetar.pipelines._sql.result_forms import ResultForms
+from magnetar.pipelines._sql.result_forms import RESULT_TYPES_MAX, ResultForms
 from magnetar.pipelines._state.result_columns import ResultColumns
 
 _MESSAGE_COLUMNS = ("_publish_time", "_event_time", "_shard", "_offset", "_payload", "_deleted")
@@ -56,23 +57,32 @@ class RowQuery:
         self.streams = [one.topic for one in step.streams]
         self.topics = [one.topic for one in step.inputs]
         self.forms = ResultForms(step, connection)
-        self._text = ""
+        self._texts: dict[str, str] = {}
+        """The rewritten query for each set of types that the rows of a stream have had."""
+        self._is_mirrored = False
         self._columns: Mapping[str, str] = {}
         self._connection = connection
         self._results = results
         self._renamed = {} if step.tables else renamed_columns(step.query, results.key_columns(step))
         """The key columns of the results by the names that they have in the keys of the messages."""
 
-    def use(self, columns: Mapping[str, str]) -> None:
+    def use(self, columns: Mapping[str, str], *, is_mirrored: bool) -> None:
         """Sets the columns of the topics. Must be called before the other methods, and whenever the columns change."""
-        new, self._columns = columns.keys() - self._columns.keys(), columns
-        if not self._text or any(name.lower() in self.step.query.lower() for name in new):
+        self._columns, self._is_mirrored, self._texts = columns, is_mirrored, {}
+
+    def _text(self, types: str = "") -> str:
+        """Returns the query for the rows that are registered now, which have these types."""
+        if types not in self._texts:
+            if len(self._texts) >= RESULT_TYPES_MAX:
+                self._texts.clear()
             names = {one.name.lower() for one in self.step.streams}
-            self._text = row_by_row(self.step.query, lambda table: table.lower() in names, columns)
+            query = exact_query(self._connection, self.step.query, is_mirrored=self._is_mirrored)
+            self._texts[types] = row_by_row(query, lambda table: table.lower() in names, self._columns)
+        return self._texts[types]
 
     def types(self) -> list[tuple[str, str]]:
         """Returns the name and type of each column of the results. Raises duckdb.Error."""
-        found = self._connection.sql(self._text)
+        found = self._connection.sql(self._text())
         return [(name, str(type)) for name, type in zip(found.columns, found.types, strict=True) if name != INDEX]
 
     def run(
@@ -162,7 +172,7 @@ class RowQuery:
     def _evaluated(self, name: str, table: pa.Table, rows: RowGroup) -> tuple[list[Any], list[Any], list[Any]]:
         """Returns the input row's index, the values and the event time of each result, in input order."""
         self._connection.register(name, table.drop_columns([TIME]))
-        relation = self._connection.sql(self._text)
+        relation = self._connection.sql(self._text(f"{name} {table.schema.serialize().to_pybytes().hex()}"))
         found = relation.to_arrow_table()
         types = {column: str(type) for column, type in zip(relation.columns, relation.types, strict=True)}
         found = found.take(pc.sort_indices(found.column(found.num_columns - 1)))
@@ -254,5 +264,5 @@ def explained(error: Exception, step: SqlStep, columns: Mapping[str, str], *, is
     elif re.search(r"days?, [0-9:.]+' to INTERVAL", text):
         text += "; remove the comma first, as in replace(took, ',', '')::INTERVAL"
     elif text.startswith("No function matches") and "VARCHAR" in text:
-        text += " Text, such as each value of a CSV file, becomes a number with TRY_CAST(price AS DOUBLE)"
+        text += " Text becomes a number with TRY_CAST(price AS DOUBLE)"
     return f"{text.removesuffix('.')}: step=`{step.name}`"

@@ -27,6 +27,7 @@ from magnetar.pipelines._model.event_time import AHEAD_US_MAX
 from magnetar.pipelines._model.functions import StepFailed
 from magnetar.pipelines._model.sql.python_functions import function_failure
 from magnetar.pipelines._model.value_types import quoted
+from magnetar.pipelines._sql.decimals import exact_query
 from magnetar.pipelines._sql.table_versions import TableVersions
 from magnetar.pipelines._sql.watermark import NEVER, StepWatermarks
 from magnetar.pipelines._sql.window_buffer import AFTER, WINDOW, OpenRows, first_line, no_capacity
@@ -70,7 +71,9 @@ class Windows:
         self.marks = marks
         self._step = step
         self._connection = connection
-        self._query, self._order = read_order(query, connection)
+        self._written, self._order = read_order(query, connection)
+        self._exact: str | None = None
+        self._is_mirrored = False
         self._streams = {
             stream: (TableVersions if time.versions else OpenRows)(step, stream, marks, connection)
             for stream, time in marks.inputs.items()
@@ -96,7 +99,16 @@ class Windows:
         """
         self._streams[stream].use(empty.schema, columns)
         self._time_columns[stream] = None if columns is None else columns.time
-        self._together = None
+        self.retype(is_mirrored=self._is_mirrored)
+
+    def retype(self, *, is_mirrored: bool) -> None:
+        """Must be called whenever the columns of a topic change, because the query is written for their types."""
+        self._is_mirrored, self._exact, self._together = is_mirrored, None, None
+
+    @property
+    def _query(self) -> str:
+        self._exact = self._exact or exact_query(self._connection, self._written, is_mirrored=self._is_mirrored)
+        return self._exact
 
     def without_time(self, stream: str, rows: pa.Table) -> pa.ChunkedArray | None:
         """Returns a mask of the rows that have no value in the stream's time column, or None if there are none."""

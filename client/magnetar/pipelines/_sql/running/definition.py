@@ -29,8 +29,9 @@ def definition_of(
     correlations: Sequence[str] = (),
     *,
     normalizes: bool = False,
+    exact: str = "",
 ) -> str:
-    """Returns what the state of a step depends on, as JSON."""
+    """Returns what the state of a step depends on, as JSON. `exact` is the query that is planned, if that differs."""
     is_whole, text = reads_whole_rows(step.query) or step.session, step.query.lower()
     types = {
         f"{one.name}.{name}": type
@@ -44,7 +45,10 @@ def definition_of(
         facts["normalizes"] = "JSON"
     if correlations:
         facts["correlations"] = sorted(correlations)
-    has_neighbours = any(is_window(one) and reach_of([one]) for one in nodes(syntax_tree(step.query)))
+    written, planned = ([*filter(is_window, nodes(syntax_tree(one)))] for one in (step.query, exact or step.query))
+    if len(planned) != len(written):  # An average with OVER has become a sum and a count, which are stored.
+        facts["averages"] = "decimal"
+    has_neighbours = any(reach_of([one]) for one in planned)
     return json.dumps({"format": FORMAT if has_neighbours else 1, "expires": step.ttl_us is not None, **facts})
 
 
@@ -82,6 +86,8 @@ def _unreadable_part(before: Mapping[str, Any], now: Mapping[str, Any]) -> str |
     for name in ("inputs", "key"):
         if before[name] != now[name]:
             return name.removesuffix("s")
+    if before.get("averages") != now.get("averages"):
+        return "type of an average"
     narrowed = (name for name, type in before["types"].items() if not _widens(type, now["types"].get(name, type)))
     return next((f"type of {name}" for name in narrowed), None)
 

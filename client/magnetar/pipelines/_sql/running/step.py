@@ -8,6 +8,7 @@ found.
 import json
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 import duckdb
@@ -20,6 +21,8 @@ from magnetar.pipelines._model.functions import InputRow, StepFailed, StepResult
 from magnetar.pipelines._model.json_values import to_json
 from magnetar.pipelines._model.row_group import RowGroup
 from magnetar.pipelines._model.steps import SqlStep, TableInput
+from magnetar.pipelines._sql.decimals import exact_query
+from magnetar.pipelines._sql.query_plans import reads_mirror
 from magnetar.pipelines._sql.query_results import rows_of
 from magnetar.pipelines._sql.result_forms import ResultForms
 from magnetar.pipelines._sql.row_queries import NOT_OF_A_ROW, explained
@@ -110,12 +113,14 @@ class RunningStep:
                 if twice := [name for name, count in Counter(map(str.lower, names)).items() if count > 1]:
                     raise InvalidArgument(f"two columns of the results are named {twice[0]}: rename one with AS")
                 keys = {one.topic: self._table_key(one) for one in self.step.tables}
-                found = plan(self._context, self.step, empty, keys)
+                is_mirrored = reads_mirror(self.step, self._columns)
+                exact = exact_query(self._context.connection, self.step.query, is_mirrored=is_mirrored)
+                found = plan(self._context, replace(self.step, query=exact), empty, keys)
                 key = self._key_of(found)
             except InvalidArgument as error:
                 raise InvalidArgument(f"{error} (step=`{self.step.name}`)") from None
             self._definition = definition_of(
-                self.step, key, self._columns, found.correlations, normalizes=not self.keeps_spellings
+                self.step, key, self._columns, found.correlations, normalizes=not self.keeps_spellings, exact=exact
             )
             if stored := self._context.state.facts.get("definition"):
                 check_unchanged(self.step.name, stored, self._definition)

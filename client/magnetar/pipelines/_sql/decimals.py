@@ -1,0 +1,311 @@
+"""Rewrites a query so that its decimals stay exact, as they do in PostgreSQL.
+
+DuckDB divides and averages decimals as DOUBLE, reads `numeric` as three places, and rounds a value to give it the type
+of its neighbours in a CASE or a comparison. The right form of each such expression depends on the types of its
+operands, which only DuckDB's binder knows:
+
+1. Each operand is wrapped in a struct whose field name identifies it, and the plan of that query shows the types.
+2. Rewriting an expression can change the types of those around it, so step 1 is repeated until no type changes.
+3. The query is written with these types and without the structs. It is never run here.
+"""
+
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, NamedTuple, TypeAlias
+
+import duckdb
+
+from magnetar.client.errors import InvalidArgument
+from magnetar.pipelines._model.columns import INDEX, OWN
+from magnetar.pipelines._model.plan import query_text, syntax_tree, tables_in
+from magnetar.pipelines._model.sql.syntax import Node, expression, expression_text, fingerprint, named, nodes
+from magnetar.pipelines._model.value_types import DIGITS_MAX, quoted
+from magnetar.pipelines._sql.opaque_fields import serialized_plan
+
+PLACES = 12
+"""The decimal places of a quotient, unless an operand has more. A product of two quotients can still reach 10**14."""
+ROUNDS_MAX = 20
+_SHORT_DIGITS, _CAST_PLACES, _TEXT_PLACES = 18, 3, 18
+_SHIFT_MAX = 22
+"""The number of digits by which a dividend is shifted in one step. The rest of 38 digits is left for its whole part."""
+
+_DIVISIONS, _AVERAGES = ("/", "//", "divide"), ("avg", "mean")
+_UNIFYING = ("%", "mod", "greatest", "least", "list_value", "ifnull", "OPERATOR_COALESCE", "ARRAY_CONSTRUCTOR")
+_EQUALITY = re.compile(r"COMPARE_((NOT_?)?(EQUAL|IN)|(NOT_)?DISTINCT_FROM)|nullif")
+_FRACTION = re.compile(r"-?(\d*)\.(\d*)")
+
+_Slot: TypeAlias = tuple[Any, str | int]
+"""The place of an operand: its parent, and its field or position there."""
+
+
+class _Type(NamedTuple):
+    """The type of an operand. `kind` is DECIMAL, INTEGER for all integers, or DuckDB's name of another type."""
+
+    kind: str
+    digits: int = 0
+    places: int = 0
+
+    @property
+    def is_exact(self) -> bool:
+        return self.kind in ("DECIMAL", "INTEGER")
+
+
+_UNKNOWN = _Type("")
+
+
+def exact_query(connection: duckdb.DuckDBPyConnection, query: str, *, is_mirrored: bool, widens: bool = True) -> str:
+    """Returns the query for the tables that a connection has now. A query that needs no change is returned as it is.
+
+    Args:
+        is_mirrored: Whether the query reads a mirrored table. Elsewhere, `n / 60.0` is the usual way to ask for a
+            DOUBLE, so constants alone do not make a division decimal.
+        widens: Whether to make the changes that only prevent overflows.
+
+    Raises:
+        InvalidArgument: The types of the query's decimals cannot be found.
+    """
+    tree = syntax_tree(query)
+    if shown := [one for one in nodes(tree) if one.get("type") == "SHOW_REF" and one["query"]]:
+        for one in shown:  # The plan of DESCRIBE does not contain its query.
+            one["query"] = syntax_tree(exact_query(connection, query_text(one["query"]), is_mirrored=is_mirrored))
+        return query_text(tree)
+    try:
+        relations = {name: connection.sql(f"FROM {quoted(name)}") for name in tables_in(query)}
+    except duckdb.CatalogException:
+        return query
+    tables = {name: dict(zip(one.columns, map(str, one.types), strict=True)) for name, one in relations.items()}
+    counts_constants = is_mirrored or not tables
+    has_decimals = counts_constants or bool(re.search(r"(?i)DECIMAL|NUMERIC|\bDEC\b|read_\w+\(", f"{query} {tables}"))
+    rewriter = _Rewriter(tree, has_decimals=has_decimals, widens=widens)
+    if not any(map(rewriter.operands, nodes(tree))):
+        return query
+    with connection.cursor() as cursor, suppress(duckdb.Error):  # The caller reports what is wrong with the query.
+        create_views(cursor, tables)
+        cursor.sql(query)
+        if has_decimals and not counts_constants and any(one.get("kind") == "NUMERIC" for one in nodes(tree)):
+            rewriter.find_constant_divisions(cursor)
+        rewriter.find_types(cursor)
+        return query if (rewritten := rewriter.built(marks=False)) == tree else query_text(rewritten)
+    return query
+
+
+def create_views(cursor: duckdb.DuckDBPyConnection, tables: Mapping[str, Mapping[str, str]]) -> None:
+    """Lets a cursor plan queries of tables with these columns."""
+    for name, types in tables.items():
+        nulls = ", ".join(f"NULL::{type} AS {quoted(column)}" for column, type in types.items() if column != INDEX)
+        cursor.execute(f"CREATE TEMP VIEW {quoted(name)} AS SELECT {nulls}")
+
+
+class _Rewriter:
+    """Builds a query from its tree and the types that are known so far.
+
+    Attributes:
+        _marks: The field name for each operand. Equal operands of one SELECT share it, because DuckDB must still
+            recognize the expressions of GROUP BY.
+        _floats: The types that the operands would have if all constants were integers, or None if constants count.
+    """
+
+    def __init__(self, tree: Node, *, has_decimals: bool, widens: bool) -> None:
+        self._tree, self._has_decimals, self._widens = tree, has_decimals, widens
+        self._marks: dict[tuple[int, str], str] = {}
+        self._types: dict[str, _Type] = {}
+        self._floats: dict[str, _Type] | None = None
+        self._hides_constants = self._ignores_tables = False
+
+    def find_constant_divisions(self, cursor: duckdb.DuckDBPyConnection) -> None:
+        self._hides_constants = True
+        self.find_types(cursor)
+        self._hides_constants, self._floats, self._types = False, self._types, {}
+
+    def find_types(self, cursor: duckdb.DuckDBPyConnection) -> None:
+        for _ in range(ROUNDS_MAX):
+            plan = serialized_plan(cursor, syntax_tree(query_text(self.built(marks=True))))
+            if plan["error"] and not self._ignores_tables:  # GROUP BY may write `t.price` for `price`.
+                self._ignores_tables = True
+                continue
+            if plan["error"]:
+                break
+            before, self._types = self._types, dict(_marked_types(plan))
+            if before == self._types or not self._has_decimals:
+                return
+        if self._has_decimals and any(_name(one) in (*_DIVISIONS, *_AVERAGES) for one in nodes(self._tree)):
+            cause = plan.get("error_message", "the divisions are nested too deeply").partition("\n")[0]
+            raise InvalidArgument(f"cannot find out whether the query divides decimals: simplify it ({cause})")
+
+    def operands(self, node: Node) -> list[list[_Slot]]:
+        """Returns the groups of operands whose types decide the form of an expression or a set operation."""
+        name, groups = _name(node), list[list[_Slot]]()
+        given: list[_Slot] = [(one, "expression") for one in node.get("arguments") or ()]
+        given += [(node["children"], at) for at in range(len(node.get("children") or ()))]
+        if node.get("class") == "SUBQUERY" and node.get("child"):
+            groups = [[(node, "child"), *one] for one in _result_columns(node["subquery"]["node"])[:1]]
+        elif _EQUALITY.fullmatch(name):
+            groups = [given or [(node, "left"), (node, "right")]]
+        elif not self._has_decimals:
+            return []
+        elif name in (*_DIVISIONS, *_AVERAGES, *_UNIFYING, "median") or (name == "*" and self._widens):
+            groups = [given]
+        elif name == "CASE_EXPR":
+            groups = [[*((one, "then_expr") for one in node["case_checks"]), (node, "else_expr")]]
+        elif name == "OPERATOR_CAST" and node["type_expr"]["type_name"].upper() == "DECIMAL":
+            groups = [] if node["type_expr"]["children"] else [[(node, "child")]]
+        elif name == "SET_OPERATION_NODE" and node["setop_type"] != "UNION_BY_NAME":
+            groups = _result_columns(node)
+        return [one for one in groups if one and not any(_is_opaque(parent[field]) for parent, field in one)]
+
+    def built(self, *, marks: bool) -> Node:
+        return dict(self._built(self._tree, 0, marks))
+
+    def _built(self, tree: Any, scope: int, marks: bool) -> Any:
+        if not isinstance(tree, dict):
+            return [self._built(one, scope, marks) for one in tree] if isinstance(tree, list) else tree
+        if self._hides_constants and _constant_type(tree).kind == "DECIMAL":
+            return named(expression("1"), tree["alias"])
+        scope = id(tree) if "modifiers" in tree else scope
+        node = {field: self._built(value, scope, marks) for field, value in tree.items()}
+        for item, before in zip(node.get("select_list", ()), tree.get("select_list", ()), strict=True):
+            if item != before:
+                item["alias"] = _column_name(before)
+        for originals, slots in zip(self.operands(tree), self.operands(node), strict=False):
+            operands = [parent[field] for parent, field in originals]
+            is_listed = _name(tree) in ("SET_OPERATION_NODE", "SUBQUERY")
+            names = [self._mark(one, id(one) if is_listed else scope) for one in operands]
+            types = [self._type(one, name) for one, name in zip(operands, names, strict=True)]
+            for (parent, field), original, name in zip(slots, operands, names, strict=True):
+                if marks and original["class"] != "CONSTANT":
+                    _replace((parent, field), f"struct_extract(struct_pack({name} := a), '{name}')")
+            is_decimal = self._floats is None or any(self._floats.get(one, _UNKNOWN).kind == "DECIMAL" for one in names)
+            if found := _rewritten(node, slots, types, may_divide=is_decimal, widens=self._widens):
+                return named(found, tree["alias"])
+            for (parent, field), original in zip(slots, operands, strict=True):
+                if is_listed and parent[field] != original and field != "child":
+                    parent[field] = named(parent[field], _column_name(original))
+        return node
+
+    def _mark(self, operand: Node, scope: int) -> str:
+        text = fingerprint(operand)
+        text = re.sub(r'\[(?:"[^"]*", )+("[^"]*")\]', r"[\1]", text) if self._ignores_tables else text
+        return self._marks.setdefault((scope, text), f"{OWN}{len(self._marks)}")
+
+    def _type(self, operand: Node, mark: str) -> _Type:
+        found = self._types.get(mark) or _constant_type(operand)
+        return _Type("INTEGER") if self._hides_constants and operand["class"] == "CONSTANT" else found
+
+
+def _rewritten(
+    node: Node, slots: Sequence[_Slot], types: Sequence[_Type], *, may_divide: bool, widens: bool
+) -> Node | None:
+    """Returns the replacement of an expression, or casts its operands in place."""
+    name, operands = _name(node), [parent[field] for parent, field in slots]
+    is_decimal = all(one.is_exact for one in types) and any(one.kind == "DECIMAL" for one in types)
+    if name == "OPERATOR_CAST":
+        return _as_decimal(node, types[0], widens=widens)
+    if name in _DIVISIONS:
+        return _quotient(*operands, *(one.places for one in types)) if is_decimal and may_divide else None
+    if name in (*_AVERAGES, "median"):
+        if not (is_decimal and may_divide):
+            return None
+        if name == "median":  # DuckDB truncates the mean of the two middle values to their places.
+            return _replace(slots[0], f"a::DECIMAL({DIGITS_MAX}, {types[0].places + 1})")
+        total, count = ({**node, "function_name": one, "qualified_name": {"path": [one]}} for one in ("sum", "count"))
+        return _quotient(named(total, ""), named(count, ""), types[0].places, 0)
+    if name == "*":
+        if is_decimal and max(one.digits for one in types) <= _SHORT_DIGITS < sum(one.digits for one in types):
+            _replace(slots[0], f"a::DECIMAL({DIGITS_MAX}, {types[0].places})")
+        return None
+    compares = name == "SUBQUERY" or _EQUALITY.fullmatch(name)
+    exact, places = [one for one in types if one.is_exact], max(one.places for one in types)
+    rounds = (name == "SUBQUERY" or not compares) and any(
+        one.digits - one.places + places > DIGITS_MAX for one in exact
+    )
+    for slot, type in zip(slots, types, strict=True):
+        if compares and exact and type.kind == "VARCHAR":
+            _replace(slot, f"a::DECIMAL({DIGITS_MAX}, {_TEXT_PLACES})")
+        elif rounds and type.kind == "DECIMAL" and type.places < places and "DOUBLE" not in (one.kind for one in types):
+            _replace(slot, f"a::DECIMAL({DIGITS_MAX}, {places})")
+    return None
+
+
+def _quotient(dividend: Node, divisor: Node, dividend_places: int, divisor_places: int) -> Node:
+    """Divides the digits as integers, to one place more than the result has. The cast rounds halves away from zero."""
+    places = max(PLACES, dividend_places, divisor_places)
+    a, b = (
+        f"replace({name}::DECIMAL({DIGITS_MAX}, {own})::VARCHAR, '.', '')::HUGEINT" if own else f"{name}::HUGEINT"
+        for name, own in (("a", dividend_places), ("b", divisor_places))
+    )
+    shift = places + 1 + divisor_places - dividend_places
+    digits = f"{a} * {10**shift}::HUGEINT // {b}"
+    if shift + dividend_places > _SHIFT_MAX:  # This is long division, which is slower but needs no wider integers.
+        q, r, d = (f"struct_extract({OWN}s, '{one}')" for one in "qrd")
+        digits = (
+            f"struct_extract(list_reduce(list_resize([{{'q': 0::HUGEINT, 'r': {a}, 'd': {b}}}], {shift + 2}), "
+            f"lambda {OWN}s, {OWN}n: {{'q': {q} * 10 + {r} // {d}, 'r': {r} % {d} * 10, 'd': {d}}}), 'q')"
+        )
+    return expression(f"(({digits}) * .{'1':0>{places + 1}})::DECIMAL({DIGITS_MAX}, {places})", a=dividend, b=divisor)
+
+
+def _as_decimal(cast: Node, type: _Type, *, widens: bool) -> Node | None:
+    """Returns a cast to `numeric` that keeps all places of a decimal. A float is read as it is printed."""
+    if type.is_exact and type.places <= _CAST_PLACES and not widens:
+        return None
+    places = max(type.places, _CAST_PLACES) if type.is_exact else PLACES
+    value = "a::VARCHAR" if type.kind in ("DOUBLE", "FLOAT") else "a"
+    return expression(f"{'TRY_' * cast['try_cast']}CAST({value} AS DECIMAL({DIGITS_MAX}, {places}))", a=cast["child"])
+
+
+def _replace(slot: _Slot, template: str) -> None:
+    parent, field = slot
+    parent[field] = named(expression(template, a=named(parent[field], "")), parent[field]["alias"])
+
+
+def _name(node: Node) -> str:
+    return str(node.get("function_name") or node.get("type"))
+
+
+def _column_name(item: Node) -> str:
+    """Returns the name that DuckDB gives to a result column, or "" for an item that stands for several."""
+    if item["alias"] or _has_star(item):
+        return str(item["alias"])
+    return str(item["column_names"][-1]) if item["class"] == "COLUMN_REF" else expression_text(item)
+
+
+def _has_star(node: Node) -> bool:
+    return any(one.get("class") == "STAR" for one in nodes(node, subqueries=False))
+
+
+def _is_opaque(operand: Node) -> bool:
+    """Returns whether an operand shows that its group needs no change, or cannot be marked."""
+    is_text = operand["class"] == "CONSTANT" and operand["literal"]["kind"] == "STRING"
+    return operand["class"] == "STAR" or _name(operand) == "row" or (is_text and _constant_type(operand) == _UNKNOWN)
+
+
+def _result_columns(query: Node) -> list[list[_Slot]]:
+    """Returns the items of a query, or of the branches of a set operation, by their position."""
+
+    def lists(one: Node) -> list[list[Node]]:
+        branches = one["children"] if one["type"] == "SET_OPERATION_NODE" else ()
+        return [items for branch in branches for items in lists(branch)] or [one.get("select_list", [])]
+
+    found = lists(query)
+    return [] if _has_star({"items": found}) else [[(one, at) for one in found] for at in range(min(map(len, found)))]
+
+
+def _constant_type(node: Node) -> _Type:
+    """Text counts only if it is a number with a fraction, which DuckDB would round to compare it with an integer."""
+    kind, text = (node["literal"]["kind"], node["literal"]["text"]) if node.get("class") == "CONSTANT" else ("", "")
+    if kind == "INTEGER":
+        return _Type(kind, 10 if len(text) < 10 else 19)
+    if not (parts := _FRACTION.fullmatch(text.replace("_", ""))) or len(text) > DIGITS_MAX:
+        return _Type("DOUBLE") if kind == "NUMERIC" else _UNKNOWN
+    return _Type("DECIMAL", len(parts[1] + parts[2]), len(parts[2])) if kind == "NUMERIC" else _Type("VARCHAR")
+
+
+def _marked_types(plan: Node) -> Iterator[tuple[str, _Type]]:
+    for one in nodes(plan):
+        if isinstance(mark := one.get("first"), str) and mark.startswith(OWN) and "id" in (type := one["second"]):
+            details = type.get("type_info") or {}
+            if re.fullmatch(r"\w*INT(EGER)?", type["id"]):
+                yield mark, _Type("INTEGER", 19 if "BIG" in type["id"] else DIGITS_MAX if "HUGE" in type["id"] else 10)
+            else:
+                yield mark, _Type(details.get("alias") or type["id"], details.get("width", 0), details.get("scale", 0))
