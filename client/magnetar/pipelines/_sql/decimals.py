@@ -11,7 +11,6 @@ operands, which only DuckDB's binder knows:
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
 from typing import Any, NamedTuple, TypeAlias
 
 import duckdb
@@ -80,14 +79,16 @@ def exact_query(connection: duckdb.DuckDBPyConnection, query: str, *, is_mirrore
     rewriter = _Rewriter(tree, has_decimals=has_decimals, widens=widens)
     if not any(map(rewriter.operands, nodes(tree))):
         return query
-    with connection.cursor() as cursor, suppress(duckdb.Error):  # The caller reports what is wrong with the query.
-        create_views(cursor, tables)
-        cursor.sql(query)
+    with connection.cursor() as cursor:
+        try:
+            create_views(cursor, tables)
+            cursor.sql(query)
+        except duckdb.Error:  # The caller reports what is wrong with the query.
+            return query
         if has_decimals and not counts_constants and any(one.get("kind") == "NUMERIC" for one in nodes(tree)):
             rewriter.find_constant_divisions(cursor)
         rewriter.find_types(cursor)
-        return query if (rewritten := rewriter.built(marks=False)) == tree else query_text(rewritten)
-    return query
+    return query if (rewritten := rewriter.built(marks=False)) == tree else query_text(rewritten)
 
 
 def create_views(cursor: duckdb.DuckDBPyConnection, tables: Mapping[str, Mapping[str, str]]) -> None:
@@ -131,7 +132,10 @@ class _Rewriter:
                 return
         if self._has_decimals and any(_name(one) in (*_DIVISIONS, *_AVERAGES) for one in nodes(self._tree)):
             cause = plan.get("error_message", "the divisions are nested too deeply").partition("\n")[0]
-            raise InvalidArgument(f"cannot find out whether the query divides decimals: simplify it ({cause})")
+            raise InvalidArgument(
+                f"cannot keep the query's divisions and averages exact: compute them in a subquery, or cast their "
+                f"operands to DOUBLE ({cause})"
+            )
 
     def operands(self, node: Node) -> list[list[_Slot]]:
         """Returns the groups of operands whose types decide the form of an expression or a set operation."""
