@@ -156,6 +156,8 @@ def database():
     ("query", "wanted"),
     [
         ("SELECT p / 0 FROM t", None),
+        ("SELECT round(p / (1 + 2), (4 / 2)::INT) FROM t", Decimal("3.42")),
+        ("SELECT max(x) FROM (SELECT 3 AS k, p / k AS x FROM t WHERE x > 0)", Decimal("3.416666666667")),
         ("SELECT -p // 3 FROM t", Decimal("-3.416666666667")),
         ("SELECT t.p / n FROM t GROUP BY p / n", Decimal("3.416666666667")),
         (

@@ -30,14 +30,14 @@ async def number_fields(client: Client, topic: str, *, from_schema: bool) -> dic
 
     The result is empty for a new topic, and for a principal that may publish but not read.
     """
-    from magnetar.client import LATEST, PermissionDenied, TopicNotFound
+    from magnetar.client import LATEST, NotAuthorized, TopicNotFound
     from magnetar.client._tooling.schemas import schemas_by_id
 
     if from_schema:
         schema_id = await _newest_schema_id(client, topic)
         return {} if schema_id is None else _in_schema((await schemas_by_id(client, [schema_id]))[schema_id][0])
     found, left = dict[str, bool](), SAMPLE_MESSAGES
-    with suppress(TopicNotFound, PermissionDenied):
+    with suppress(TopicNotFound, NotAuthorized):
         async with client.reader(topic, stop=LATEST, create=False, prefetch=SAMPLE_MESSAGES) as reader:
             async for message in reader:
                 with suppress(ValueError, RecursionError, AttributeError):  # The payload is not a JSON object.

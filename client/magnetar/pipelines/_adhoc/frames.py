@@ -205,9 +205,11 @@ def _common(before: pa.Field, field: pa.Field, column: pa.ChunkedArray) -> tuple
         return field, column
     if column.null_count == len(column):
         return before.with_nullable(True), pa.chunked_array([pa.nulls(len(column), known)])
-    if (filled := _filled(field.type, before.type)) != field.type:  # Empty lists have items of the type null.
-        column = pa.chunked_array([column.to_pylist()], _plain_type(filled, 0))
-        return _common(before, field.with_type(filled), column)
+    if (aligned := _aligned(field.type, before.type)) != field.type:
+        column = pa.chunked_array([column.to_pylist()], _plain_type(aligned, 0))
+        return _common(before, field.with_type(aligned), column)
+    if (aligned := _aligned(before.type, field.type)) != before.type:
+        return _common(before.with_type(aligned), field, column)
     if _units(before.type) != _units(field.type):  # The integers of a duration mean nothing without their unit.
         if not (kinds.is_duration(before.type) and kinds.is_duration(field.type)):
             raise pa.ArrowInvalid("the unit has changed")
@@ -215,7 +217,7 @@ def _common(before: pa.Field, field: pa.Field, column: pa.ChunkedArray) -> tuple
     if known == column.type:
         return field, column
     wider = plain.merged(known, column.type)
-    holds_both = plain.JSON not in _scalars(wider) and not kinds.is_timestamp(known)
+    holds_both = plain.JSON not in _scalars(wider) and _times(known) == _times(column.type)
     if not holds_both:
         raise pa.ArrowInvalid("no type holds both")
     with suppress(*_CAST_ERRORS):
@@ -224,14 +226,23 @@ def _common(before: pa.Field, field: pa.Field, column: pa.ChunkedArray) -> tuple
     return (field, column) if wider == column.type else (pa.field(field.name, wider), column.cast(wider))
 
 
-def _filled(type: pa.DataType, before: pa.DataType) -> pa.DataType:
-    """Returns a type whose parts without any value have the types that they had before."""
+def _aligned(type: pa.DataType, other: pa.DataType) -> pa.DataType:
+    """Returns a type that takes from another what inference could not know.
+
+    Empty lists have items of the type null, and Polars gives 38 digits to every decimal, whatever its places.
+    """
     if kinds.is_null(type):
-        return before
-    if _is_list(type) and _is_list(before):
-        return _with_parts(type, lambda item: _filled(item.type, before.value_type))
-    earlier = {one.name: one.type for one in before} if kinds.is_struct(before) else {}
-    return _with_parts(type, lambda part: _filled(part.type, earlier.get(part.name, part.type)))
+        return other
+    if kinds.is_decimal(type) and kinds.is_decimal(other) and plain.merged(type, other) == plain.JSON:
+        return pa.decimal128(plain.DIGITS_MAX, max(type.scale, other.scale))
+    if _is_list(type) and _is_list(other):
+        return _with_parts(type, lambda item: _aligned(item.type, other.value_type))
+    fields = {one.name: one.type for one in other} if kinds.is_struct(other) else {}
+    return _with_parts(type, lambda part: _aligned(part.type, fields.get(part.name, part.type)))
+
+
+def _times(type: pa.DataType) -> set[pa.DataType]:
+    return {one for one in _scalars(type) if kinds.is_timestamp(one)}
 
 
 def _doubles(type: pa.DataType) -> int:
@@ -287,7 +298,13 @@ def json_schema(original: pa.Schema, guarded: Collection[str]) -> dict[str, Any]
             properties[field.name]["pattern"] = "^$"
         elif kinds.is_floating(field.type):
             properties[field.name]["pattern"] = "^(NaN|-?Infinity)$"
+        elif _holds_integers(field.type):
+            properties[field.name]["pattern"] = "^-?[0-9.]+$"
     return {"type": "object", "properties": properties, ARROW_SCHEMA: base64.b64encode(original.serialize()).decode()}
+
+
+def _holds_integers(type: pa.DataType) -> bool:
+    return bool(kinds.is_decimal(type) and type.precision - type.scale >= BIGINT_DIGITS)
 
 
 def _json_type(type: pa.DataType) -> dict[str, Any]:
@@ -298,12 +315,9 @@ def _json_type(type: pa.DataType) -> dict[str, Any]:
     if kinds.is_struct(type):
         return {"type": ["object", "null"], "properties": {field.name: _json_type(field.type) for field in type}}
     if kinds.is_decimal(type):
-        integers = ["integer"] if type.precision - type.scale >= BIGINT_DIGITS else []  # Earlier rows may have them.
-        return {
-            "type": ["string", *integers, "null"],
-            "format": "decimal",
-            "sqlType": f"DECIMAL({type.precision},{type.scale})",
-        }
+        # Earlier rows may have integers, which the registry does not accept beside a format.
+        own = {"type": ["string", "integer", "null"]} if _holds_integers(type) else {"format": "decimal"}
+        return {"type": ["string", "null"], **own, "sqlType": f"DECIMAL({type.precision},{type.scale})"}
     names, keywords = _JSON_TYPES[type]
     return {"type": [*names, "null"], **keywords}
 

@@ -18,7 +18,15 @@ import duckdb
 from magnetar.client.errors import InvalidArgument
 from magnetar.pipelines._model.columns import INDEX, OWN
 from magnetar.pipelines._model.plan import query_text, syntax_tree, tables_in
-from magnetar.pipelines._model.sql.syntax import Node, expression, expression_text, fingerprint, named, nodes
+from magnetar.pipelines._model.sql.syntax import (
+    Node,
+    column_path,
+    expression,
+    expression_text,
+    fingerprint,
+    named,
+    nodes,
+)
 from magnetar.pipelines._model.value_types import DIGITS_MAX, quoted
 from magnetar.pipelines._sql.opaque_fields import serialized_plan
 
@@ -112,7 +120,7 @@ class _Rewriter:
         self._marks: dict[tuple[int, str], str] = {}
         self._types: dict[str, _Type] = {}
         self._floats: dict[str, _Type] | None = None
-        self._hides_constants = self._ignores_tables = False
+        self._hides_constants = self._is_lenient = False
 
     def find_constant_divisions(self, cursor: duckdb.DuckDBPyConnection) -> None:
         self._hides_constants = True
@@ -122,8 +130,9 @@ class _Rewriter:
     def find_types(self, cursor: duckdb.DuckDBPyConnection) -> None:
         for _ in range(ROUNDS_MAX):
             plan = serialized_plan(cursor, syntax_tree(query_text(self.built(marks=True))))
-            if plan["error"] and not self._ignores_tables:  # GROUP BY may write `t.price` for `price`.
-                self._ignores_tables = True
+            if plan["error"] and not self._is_lenient:
+                # GROUP BY may write `t.price` for `price`, and the argument of `round(x, 4 / 2)` must stay constant.
+                self._is_lenient = True
                 continue
             if plan["error"]:
                 break
@@ -173,12 +182,13 @@ class _Rewriter:
                 item["alias"] = _column_name(before)
         for originals, slots in zip(self.operands(tree), self.operands(node), strict=False):
             operands = [parent[field] for parent, field in originals]
+            is_marked = marks and (not self._is_lenient or any(map(column_path, nodes(tree))))
             is_listed = _name(tree) in ("SET_OPERATION_NODE", "SUBQUERY")
             names = [self._mark(one, id(one) if is_listed else scope) for one in operands]
             types = [self._type(one, name) for one, name in zip(operands, names, strict=True)]
             for (parent, field), original, name in zip(slots, operands, names, strict=True):
-                if marks and original["class"] != "CONSTANT":
-                    _replace((parent, field), f"struct_extract(struct_pack({name} := a), '{name}')")
+                if is_marked and original["class"] != "CONSTANT":  # The parameter keeps `1 + 1` from being folded.
+                    _replace((parent, field), f"struct_extract(struct_pack({name} := a, p := $1::INT), '{name}')")
             is_decimal = self._floats is None or any(self._floats.get(one, _UNKNOWN).kind == "DECIMAL" for one in names)
             if found := _rewritten(node, slots, types, may_divide=is_decimal, widens=self._widens):
                 return named(found, tree["alias"])
@@ -189,7 +199,7 @@ class _Rewriter:
 
     def _mark(self, operand: Node, scope: int) -> str:
         text = fingerprint(operand)
-        text = re.sub(r'\[(?:"[^"]*", )+("[^"]*")\]', r"[\1]", text) if self._ignores_tables else text
+        text = re.sub(r'\[(?:"[^"]*", )+("[^"]*")\]', r"[\1]", text) if self._is_lenient else text
         return self._marks.setdefault((scope, text), f"{OWN}{len(self._marks)}")
 
     def _type(self, operand: Node, mark: str) -> _Type:
