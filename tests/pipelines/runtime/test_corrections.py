@@ -5,6 +5,7 @@ import json
 import os
 import subprocess
 import sys
+from decimal import Decimal
 
 import duckdb
 import pytest
@@ -200,3 +201,44 @@ async def test_released_pipelines_are_rebuilt_or_stop_before_any_change(client, 
     assert await current(client, "joined") == {"20": [20, 5]}
     assert await current(client, "changes") == await current(client, "chosen") == {"1": [1, 20]}
     assert copied(tmp_path / "copy") == [(1, 20)]
+
+
+DECIMALS = {
+    "mean": "p.sql('SELECT 1 id, avg(price) FROM sales', to=DuckDB(folder + '/mean', 'copy', key='id'), name='mean')",
+    "thirds": "p.sql('SELECT id, sum(price) / 3 AS third FROM sales GROUP BY id', to='thirds'); "
+    "p.sql('SELECT max(third) FROM thirds', to='most')",
+    "tax": "p.sql('SELECT id, price / 3 FROM sales', to=DuckDB(folder + '/tax', 'copy'), name='tax')",
+    "doubled": "p.sql('SELECT price * 200000000, id / 2 FROM sales', to='doubled')",
+}
+
+
+async def test_released_divisions_of_decimals_become_exact_and_keep_their_columns(client, server, tmp_path):
+    programs = {
+        name: f"p.stream('sales', columns={{'price': 'DECIMAL(12,2)'}}); {one}" for name, one in DECIMALS.items()
+    }
+
+    def program(name):
+        names = {"p": Pipeline(name), "DuckDB": DuckDB, "folder": str(tmp_path)}
+        exec(programs[name], names)
+        return names["p"]
+
+    async def sell(id, price):
+        async with client.producer("sales") as producer:
+            await producer.send(json.dumps({"id": id, "price": price}).encode())
+
+    await sell(1, 1000000)
+    environment = os.environ | released_environment(tmp_path / "released") | {"MAGNETAR_SERVER": server}
+    command = [sys.executable, "-c", RELEASED_RUN, tmp_path, json.dumps(programs)]
+    await asyncio.to_thread(subprocess.run, command, env=environment, check=True, cwd=tmp_path)
+    found = [str((await preview_pipeline(client, program(name)))[0].steps[name].action) for name in programs]
+    assert found == ["is rebuilt", "is rebuilt", "cannot start", "continues"]
+    await sell(2, 0.01)
+    await sell(3, 0.01)
+    for name in programs:
+        await run(client, program(name), no_rebuild=["tax"] * (name == "tax"))
+    async with client.table("most") as table:
+        assert [*json.loads(table["most"], parse_float=Decimal).values()] == [Decimal("333333.333333333333")]
+    assert copied(tmp_path / "mean") == [(1, 333333.34)]
+    await sell(4, 2000000)
+    await run(client, program("tax"))
+    assert [one for _, one in copied(tmp_path / "tax")] == [1000000 / 3, 0.003333333333, 0.003333333333, 2000000 / 3]

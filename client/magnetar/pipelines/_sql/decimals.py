@@ -182,7 +182,7 @@ class _Rewriter:
                 item["alias"] = _column_name(before)
         for originals, slots in zip(self.operands(tree), self.operands(node), strict=False):
             operands = [parent[field] for parent, field in originals]
-            is_marked = marks and (not self._is_lenient or any(map(column_path, nodes(tree))))
+            is_marked = marks and not (self._is_lenient and _is_constant(tree))
             is_listed = _name(tree) in ("SET_OPERATION_NODE", "SUBQUERY")
             names = [self._mark(one, id(one) if is_listed else scope) for one in operands]
             types = [self._type(one, name) for one, name in zip(operands, names, strict=True)]
@@ -286,6 +286,10 @@ def _column_name(item: Node) -> str:
 
 def _has_star(node: Node) -> bool:
     return any(one.get("class") == "STAR" for one in nodes(node, subqueries=False))
+
+
+def _is_constant(node: Node) -> bool:
+    return not any(column_path(one) or _name(one) == "count_star" for one in nodes(node))
 
 
 def _is_opaque(operand: Node) -> bool:

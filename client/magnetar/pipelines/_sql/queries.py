@@ -25,7 +25,7 @@ from magnetar.pipelines._model.topic_schema import NO_SCHEMA, Shape, TopicSchema
 from magnetar.pipelines._model.value_types import NULL, ValueType, merged
 from magnetar.pipelines._sql.decimals import create_views, exact_query
 from magnetar.pipelines._sql.field_uses import guarded_fields
-from magnetar.pipelines._sql.growing_columns import GrowingColumns, Part, note_origins
+from magnetar.pipelines._sql.growing_columns import GrowingColumns, Part, note_origins, planned_columns
 from magnetar.pipelines._sql.number_types import RowNumbers, SharedNumbers
 from magnetar.pipelines._sql.opaque_fields import source_types
 from magnetar.pipelines._sql.query_plans import inputs_of, reads_mirror
@@ -37,6 +37,7 @@ from magnetar.pipelines._sql.tables import LOADED_ROWS, Table
 from magnetar.pipelines._sql.window_steps import WindowStep
 from magnetar.pipelines._sql.windows import LATE
 from magnetar.pipelines._state.checkpoint import StateRow
+from magnetar.pipelines._state.outbox import is_sink
 from magnetar.pipelines._state.result_columns import ResultColumns
 from magnetar.pipelines._state.store import COLUMNS, PipelineState
 from magnetar.pipelines.pipeline import SAMPLE_ROWS, Pipeline
@@ -530,7 +531,15 @@ class Queries:
 
     def _check_query(self, one: _Query, *, strict: bool) -> None:
         as_json = any(self._columns[topic].infers_nested for topic in one.step.topics)
-        check_columns(one.step, self._result_types(one), self._results, strict=strict, nested_as_json=as_json)
+        types = self._result_types(one)
+        check_columns(one.step, types, self._results, strict=strict, nested_as_json=as_json)
+        if is_sink(one.step.target) and (decimals := {name for name, type in types if type.startswith("DECIMAL")}):
+            floats = {
+                name
+                for name, type in planned_columns(self._connection, one.step, self._columns) or ()
+                if type == "DOUBLE"
+            }
+            self._results.quotients |= {(one.step.target, name) for name in decimals & floats}
         note_origins(self._connection, one.step, self._columns, self._results)
         if one.step.target in self._columns:
             self.add_columns(one.step.target, self._schema_of(one.step.target))

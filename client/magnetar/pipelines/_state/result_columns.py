@@ -98,6 +98,8 @@ class ResultColumns:
         """The sinks whose rows are all being replaced by a rebuild."""
         self.from_debezium: set[str | None] = set()
         """The targets of the steps that have received messages of Debezium."""
+        self.quotients = set[tuple[str, str]]()
+        """Targets with a column of decimal quotients. These are rounded already, so a DOUBLE may round them too."""
         self._binary: set[tuple[str, str]] = set()
         """The sinks and columns for which a query has returned bytes from the start."""
         self._binary_columns: dict[str, set[str]] = {}
@@ -292,7 +294,7 @@ class ResultColumns:
                     if type is None and (column := self._table_column(target, name)) and column.nullable:
                         # Add the column so that NULL is written. If it were omitted, it would get its default.
                         types[name] = type_name(type_for(column))
-                elif not _is_plain(type, value):
+                elif not _is_plain(type, value) and (type != "DOUBLE" or (target, name) not in self.quotients):
                     try:
                         types[name] = self._holding(target, name, type, value)
                     except ValueError as error:

@@ -46,6 +46,7 @@ async def _reason(
     return (
         (f"it now reads {tables[0]} as a table, unless stream() declares it" if tables else None)
         or ("it now deletes the rows of a table that no longer match it" if deletes else None)
+        or ("it no longer rounds decimals, or divides them as floats" if queries.rewrites_decimals(step) else None)
         or ("its results now keep the keys and deletions of its input" if await _gains_keys(client, step) else None)
     )
 
