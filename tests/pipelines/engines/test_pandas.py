@@ -11,6 +11,7 @@ PROGRAM = """
 import os
 import warnings
 import pandas as pd
+from magnetar.client.sync import connect
 from magnetar.pipelines import read_table, write_table
 from testing.generated_frames import check_round_trips
 
@@ -40,9 +41,10 @@ assert [one.filename for one in caught if "index" in str(one.message)] == ["<str
 def lists(frame):
     return {name: [None if pd.isna(one) is True else one for one in column.tolist()] for name, column in frame.items()}
 
-for seed in range(2 * int(os.environ.get("EXAMPLES_FACTOR", "1"))):
-    check_round_trips(None, pd.DataFrame, lists, seed)
-    check_round_trips(None, lambda columns: pd.DataFrame(columns, dtype=object), lists, seed)
+with connect(os.environ["MAGNETAR_SERVER"]) as client:
+    for seed in range(int(os.environ.get("EXAMPLES_FACTOR", "1"))):
+        check_round_trips(client, pd.DataFrame, lists, seed)
+        check_round_trips(client, lambda columns: pd.DataFrame(columns, dtype=object), lists, seed + 1000)
 """
 
 

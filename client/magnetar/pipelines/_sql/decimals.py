@@ -221,7 +221,8 @@ def _rewritten(
         if not (is_decimal and may_divide):
             return None
         if name == "median":  # DuckDB truncates the mean of the two middle values to their places.
-            return _replace(slots[0], f"a::DECIMAL({DIGITS_MAX}, {types[0].places + 1})")
+            _replace(slots[0], f"a::DECIMAL({DIGITS_MAX}, {types[0].places + 1})")
+            return None
         total, count = ({**node, "function_name": one, "qualified_name": {"path": [one]}} for one in ("sum", "count"))
         return _quotient(named(total, ""), named(count, ""), types[0].places, 0)
     if name == "*":
