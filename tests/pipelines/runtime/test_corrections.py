@@ -240,5 +240,15 @@ async def test_released_divisions_of_decimals_become_exact_and_keep_their_column
         assert [*json.loads(table["most"], parse_float=Decimal).values()] == [Decimal("333333.333333333333")]
     assert copied(tmp_path / "mean") == [(1, 333333.34)]
     await sell(4, 2000000)
-    await run(client, program("tax"))
-    assert [one for _, one in copied(tmp_path / "tax")] == [1000000 / 3, 0.003333333333, 0.003333333333, 2000000 / 3]
+    await sell(5, 0)
+    await sell(6, 0)
+    await sell(7, 0)
+    for name in ("mean", "tax"):
+        await run(client, program(name))
+    assert copied(tmp_path / "mean") == [(1, float(round(Decimal("3000000.02") / 7, 12)))]
+    assert [one for _, one in copied(tmp_path / "tax")[:4]] == [
+        1000000 / 3,
+        0.003333333333,
+        0.003333333333,
+        2000000 / 3,
+    ]

@@ -539,7 +539,7 @@ class Queries:
                 for name, type in planned_columns(self._connection, one.step, self._columns) or ()
                 if type == "DOUBLE"
             }
-            self._results.quotients |= {(one.step.target, name) for name in decimals & floats}
+            self._results.quotients.setdefault(one.step.target, set()).update(decimals & floats)
         note_origins(self._connection, one.step, self._columns, self._results)
         if one.step.target in self._columns:
             self.add_columns(one.step.target, self._schema_of(one.step.target))

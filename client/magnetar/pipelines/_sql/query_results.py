@@ -57,6 +57,7 @@ def results_of(
         times_us: The event time of each result.
         columns: The columns of the table that receives the results.
     """
+    rows = columns.with_floats(step.target, rows)
     keys = [key_text(row[step.key]) for row in rows] if step.key else [None] * len(rows)
     found = [step_result(to_json(row), key, at) for row, key, at in zip(rows, keys, times_us, strict=True)]
     if rows:

@@ -98,8 +98,8 @@ class ResultColumns:
         """The sinks whose rows are all being replaced by a rebuild."""
         self.from_debezium: set[str | None] = set()
         """The targets of the steps that have received messages of Debezium."""
-        self.quotients = set[tuple[str, str]]()
-        """Targets with a column of decimal quotients. These are rounded already, so a DOUBLE may round them too."""
+        self.quotients: dict[str, set[str]] = {}
+        """The columns of each sink in which a query returns quotients of decimals."""
         self._binary: set[tuple[str, str]] = set()
         """The sinks and columns for which a query has returned bytes from the start."""
         self._binary_columns: dict[str, set[str]] = {}
@@ -265,6 +265,13 @@ class ResultColumns:
             f"the table once the earlier results are written, and restart the pipeline (target=`{target}`)"
         )
 
+    def with_floats(self, target: str, results: Sequence[Mapping[str, Any]]) -> Sequence[Mapping[str, Any]]:
+        """Converts the quotients whose column is a DOUBLE. They are rounded already, so the column may round them."""
+        names = [name for name in self.quotients.get(target, ()) if self.types(target).get(name) == "DOUBLE"]
+        if not names:
+            return results
+        return [{**one, **{name: float(one[name]) for name in names if one.get(name) is not None}} for one in results]
+
     def check(self, target: str, results: Sequence[Mapping[str, Any]], *, defers: bool = False) -> None:
         """Adds and widens columns for these results.
 
@@ -294,7 +301,7 @@ class ResultColumns:
                     if type is None and (column := self._table_column(target, name)) and column.nullable:
                         # Add the column so that NULL is written. If it were omitted, it would get its default.
                         types[name] = type_name(type_for(column))
-                elif not _is_plain(type, value) and (type != "DOUBLE" or (target, name) not in self.quotients):
+                elif not _is_plain(type, value):
                     try:
                         types[name] = self._holding(target, name, type, value)
                     except ValueError as error:
