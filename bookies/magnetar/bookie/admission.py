@@ -30,6 +30,7 @@ Pure: this module does no I/O.
 from collections.abc import Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace
 from operator import itemgetter
+from types import NoneType
 from typing import NamedTuple, TypeGuard
 
 from magnetar.bookie.storage.entry_store import (
@@ -458,6 +459,8 @@ def admit_read(
         return ReadResult(Copies(values))
     reason = _why_unknown(mark, conditions)
     absent = _UNKNOWN if reason else _PROVABLY_NOT
+    if set(map(type, values)) == {NoneType}:  # A copy first asks its target for all entries.
+        return ReadResult((absent,) * len(values), reason)
     responses: list[EntryReply] = []
     message = ""
     for value in values:
@@ -476,6 +479,8 @@ def headers_of(result: ReadResult) -> ReadResult:
     """Returns the result with each envelope reduced to its header."""
     if isinstance(result.responses, Copies):
         return ReadResult(Copies(list(map(itemgetter(slice(HEADER_SIZE)), result.entries))), result.message)
+    if not result.entries:
+        return result
     responses = tuple(
         response if response.entry is None else EntryReply(response.outcome, response.entry[:HEADER_SIZE])
         for response in result.responses

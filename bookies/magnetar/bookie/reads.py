@@ -56,6 +56,8 @@ def _query(group: ReadGroup) -> EntryQuery:
 
 def _all_verified(values: Sequence[Value], ledger_id: int, first_entry: int) -> Sequence[Value]:
     """Returns the values with Damaged in place of each invalid envelope."""
+    if bytes not in map(type, values):
+        return values
     intact = count_intact(values, ledger_id, first_entry) if all_present(values) else 0
     rest = enumerate(values[intact:], first_entry + intact)
     return [*values[:intact], *(verified(value, ledger_id, entry_id) for entry_id, value in rest)]

@@ -336,6 +336,23 @@ async def test_an_indexed_entry_that_a_lost_log_had_is_damaged_and_not_absent(st
     assert await is_whole(store, 1, 3)
 
 
+@pytest.mark.parametrize("damaged", [0, 100, 199])
+async def test_an_iterator_that_ends_at_damage_hides_no_entry(stores, tmp_path, damaged, monkeypatch):
+    store = await stores()
+    await write(store, [1, 2], range(200))
+    store = await stores()
+    with monkeypatch.context() as patch:
+        patch.setattr("magnetar.bookie.storage.generations.entries.get", None)
+        assert await is_whole(store, 1, 200)
+    await stores(None)
+    [name] = (name for name in files_with(tmp_path, tag(1)) if name.endswith(".sst"))
+    flip(table := tmp_path / "store" / "rocksdb" / name, table.read_bytes().index(entry(1, damaged, 1000)))
+    values = await read(await stores(), 1, 200)
+    assert isinstance(values[damaged], Damaged)
+    assert all(isinstance(value, Damaged) or value == entry(1, n, 1000) for n, value in enumerate(values))
+    assert sum(isinstance(value, Damaged) for value in values) < 20
+
+
 class Unflushed:
     """A column family that ignores requests to flush."""
 

@@ -36,6 +36,25 @@ def get(family: Any, keys: list[bytes]) -> list[Value]:
     return [get(family, [key])[0] for key in keys]
 
 
+def get_all(family: Any, start: bytes, end: bytes, count: int, samples: list[bytes]) -> list[Value] | None:
+    """Reads the `count` values from key `start` up to but excluding `end` with one iterator, which is twice as fast.
+
+    Returns None unless there are exactly that many. The iterator ends silently at damage, so the caller must then use
+    `get`, which tells a damaged value from an absent one.
+
+    The iterator holds the GIL, and would stop the bookie's commits while it waits for the disk. A multi-get of
+    `samples`, which must have a key in each block, therefore first loads the blocks into the cache.
+    """
+    options = rocksdict.ReadOptions()
+    options.set_iterate_upper_bound(end)
+    try:
+        family.get(samples)
+        values: list[Value] = list(family.values(from_key=start, read_opt=options))
+    except Exception:  # rocksdict raises a bare Exception for damage.
+        return None
+    return values if len(values) == count else None
+
+
 def records(iterator: Any, start: bytes, end: bytes | None = None) -> Iterator[tuple[bytes, bytes]]:
     """Yields the keys and values from `start` up to but excluding `end`.
 

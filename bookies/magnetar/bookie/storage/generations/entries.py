@@ -18,17 +18,28 @@ A third family gets whole tables of copied entries (see `tables.py`). It is neve
 import heapq
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from itertools import groupby, repeat
 from pathlib import Path
 from typing import Any
 
 from magnetar.bookie.storage.entry_store import Damaged, GroupWrites, Value
-from magnetar.bookie.storage.families import NUMBER, compact, flush, full_memtables, get, records
+from magnetar.bookie.storage.families import (
+    BLOB_BYTES_MIN,
+    NUMBER,
+    compact,
+    flush,
+    full_memtables,
+    get,
+    get_all,
+    records,
+)
 from magnetar.bookie.storage.generations import keys
 from magnetar.bookie.storage.generations.index import Change, RunIndex
 from magnetar.bookie.storage.generations.keys import ENTRY_FAMILIES, ENTRY_KEY, ID_MAX, INDEX_FAMILY, Marker
 from magnetar.bookie.storage.generations.runs import COPIES, FAMILY_BIT, OpenRuns, Run, family_of, overlapping
 from magnetar.bookie.storage.generations.tables import CopiedTables, run_of
+from magnetar.bookie.storage.options import GENERATION_BLOCK_BYTES
 from magnetar.bookie.storage.unchecked_blobs import UncheckedBlobs
 
 MEMTABLE_ENTRY_BYTES = 40
@@ -37,6 +48,10 @@ GROUP_BYTES = 256
 """An upper bound of what the log needs for a group besides its entries."""
 MOVED_AT_ONCE = 8
 """This many tables move to level 1 together, because each move copies RocksDB's list of all files."""
+ITERATED_ENTRIES_MIN = 16
+"""Fewer entries are read faster without an iterator."""
+ITERATED_BYTES_MAX = BLOB_BYTES_MIN // 2
+"""The largest mean size of iterated entries. An iterator would read blobs from the disk while it holds the GIL."""
 INCOMING_TABLE = "incoming-table"
 
 _MISSING = Damaged("the entry is in the index, but not in the files")
@@ -259,6 +274,8 @@ class GenerationEntries:
             runs = self._runs(ledger_id, first, last)
         except Exception as error:  # rocksdict raises a bare Exception for damage.
             return [Damaged(f"the index cannot be read: error=`{error}`")] * len(values)
+        if len(runs) == 1 and (iterated := self._iterated(ledger_id, runs[0], first, last)):
+            return iterated
         located: list[dict[int, int]] = [{} for _ in ENTRY_FAMILIES]
         for run in runs:
             entry_ids, own = range(max(first, run.first), min(last, run.last) + 1), located[family_of(run.generation)]
@@ -280,6 +297,16 @@ class GenerationEntries:
             for entry_id, value in zip(generations, found, strict=True):
                 values[entry_id - first] = value
         return values
+
+    def _iterated(self, ledger_id: int, run: Run, first: int, last: int) -> list[Value] | None:
+        """Returns the entries first..last, if they are small and an iterator finds all of them in the run."""
+        count, mean_bytes = last + 1 - first, run.size_bytes // (run.last + 1 - run.first)
+        if count < ITERATED_ENTRIES_MIN or first < run.first or last > run.last or mean_bytes > ITERATED_BYTES_MAX:
+            return None
+        key = partial(ENTRY_KEY.pack, run.generation, ledger_id)
+        sampled = (*range(first, last, GENERATION_BLOCK_BYTES * 3 // 4 // max(1, mean_bytes)), last)
+        family = self.families[family_of(run.generation)]
+        return get_all(family, key(first), key(last) + b"\0", count, list(map(key, sampled)))
 
     def _runs(self, ledger_id: int, first: int, last: int) -> Sequence[Run]:
         """Returns the runs with entries in first..last. If two have the same entry, the later one is valid."""
