@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from magnetar.managed_log.segments.cache import StoredEntry
+from magnetar.managed_log.segments.stored_entry import StoredEntry
 from magnetar.shard.geo.pieces import CannotSend, Ends, Outgoing, needs_decoding, outgoing, pieces_for
 from magnetar.shard.producers.frontier import Frontier, Frontiers, Novelty, OriginStep, Step, steps_within
 from magnetar.shard.producers.snapshot import CHUNK_BYTES_MAX, decode_frontiers, decode_states, encode_frontiers

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from magnetar.catalog.layout import even_ranges, new_topic
-from magnetar.managed_log.segments.cache import StoredEntry
+from magnetar.managed_log.segments.stored_entry import StoredEntry
 from magnetar.node.rpc import RpcError
 from magnetar.rpc.message_sizes import ORDINARY_BATCH_BYTES
 from magnetar.shard.geo.link import Round, Target, one_request, targets_of

@@ -40,7 +40,7 @@ async def test_what_was_appended_is_read_back(cluster: Cluster) -> None:
 async def test_nothing_is_created_before_the_first_append(cluster: Cluster) -> None:
     owner = await cluster.open()
     assert (owner.log.start_offset, owner.log.end_offset) == (0, 0)
-    assert await owner.log.read(0) == []
+    assert not await owner.log.read(0)
     assert await cluster.ledgers() == {}
 
 

@@ -133,7 +133,7 @@ async def test_little_is_read_ahead_where_the_cache_is_small(cluster: Cluster) -
     owner.cache.forget(SHARD_ID)
     first = await owner.log.read(0)
     await until(lambda: owner.log._reads._reading == {})
-    assert len(owner.cache.get(SHARD_ID, first[-1].end_offset, 1 << 20)) <= len(first)
+    assert len(owner.cache.get(SHARD_ID, first[-1].end_offset, 1 << 20) or ()) <= len(first)
 
 
 @pytest.mark.slow
@@ -155,7 +155,7 @@ async def test_readers_of_one_offset_share_one_read(cluster: Cluster) -> None:
     owner = await filled(cluster, 100)
     owner.cache.forget(SHARD_ID)
     found = await asyncio.gather(*(owner.log.read(50, tail=True) for _ in range(10)))
-    assert all(entries[0] is found[0][0] for entries in found)
+    assert all(entries.batches[0] is found[0].batches[0] for entries in found)
 
 
 async def test_a_cancelled_reader_does_not_take_the_read_from_others(cluster: Cluster) -> None:
@@ -271,7 +271,7 @@ async def test_reading_ahead_waits_for_a_turn_while_writes_and_other_reads_do_no
         await live.log.read(40, tail=True)
         assert not live.cache.has(SHARD_ID, first[-1].end_offset)
     await until(lambda: live.log._reads._reading == {})
-    assert 0 < len(live.cache.get(SHARD_ID, first[-1].end_offset, 1 << 20)) <= len(first)
+    assert 0 < len(live.cache.get(SHARD_ID, first[-1].end_offset, 1 << 20) or ()) <= len(first)
 
 
 async def test_reads_for_compaction_and_offloading_take_turns(live: OpenLog) -> None:

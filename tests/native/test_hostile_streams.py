@@ -11,15 +11,17 @@ import grpc
 import grpc.aio
 import pytest
 
-from magnetar.managed_log.segments.cache import StoredEntry
 from magnetar.managed_log.segments.retention import DEFAULT_RULES
+from magnetar.managed_log.segments.span import Span
+from magnetar.managed_log.segments.stored_entry import StoredEntry
 from magnetar.metadata.model.records import ShardRecord, ShardState
 from magnetar.native import consume, produce
 from magnetar.native.consume import ITEMS_MAX, WAITING_MAX
 from magnetar.native.outbox import FRAME_BYTES_MAX
 from magnetar.node import rpc
-from magnetar.shard.dispatch.dispatcher import Deliver, LoadedBatch
+from magnetar.shard.dispatch.dispatcher import Deliver
 from magnetar.shard.dispatch.dispatcher_task import DispatchTask
+from magnetar.shard.dispatch.loaded import LoadedBatch
 from magnetar.shard.dispatch.stream import StreamDispatch
 from magnetar.shard.reader import Unacknowledged
 from magnetar.v1 import broker_pb2, common_pb2
@@ -189,9 +191,9 @@ class SlowLog:
     def __init__(self) -> None:
         self.on_end: list[Callable[[], None]] = []
         self.reading = asyncio.Event()
-        self.response: asyncio.Future[list[StoredEntry]] = asyncio.get_running_loop().create_future()
+        self.response: asyncio.Future[Span] = asyncio.get_running_loop().create_future()
 
-    async def read(self, offset: int, *, max_bytes: int, tail: bool) -> list[StoredEntry]:
+    async def read(self, offset: int, *, max_bytes: int, tail: bool) -> Span:
         self.reading.set()
         return await self.response
 
@@ -205,7 +207,7 @@ async def test_a_read_is_dropped_if_the_buffer_has_become_full_meanwhile() -> No
     task.start()
     await log.reading.wait()
     core.pause(0, True)
-    log.response.set_result([entry_of_one_batch()])
+    log.response.set_result(Span.of([entry_of_one_batch()]))
     while core.reading is not None:  # noqa: ASYNC110  # the pump's own turns
         await asyncio.sleep(0)
     assert len(core.batches) == 0

@@ -2,7 +2,8 @@
 
 from magnetar.native.outbox import BUFFER_BYTES_MAX, FRAME_BYTES_MAX
 from magnetar.node.rpc import invalid_argument
-from magnetar.shard.dispatch.dispatcher import Deliver, LoadedBatch
+from magnetar.shard.dispatch.dispatcher import Deliver
+from magnetar.shard.dispatch.loaded import LoadedBatch
 from magnetar.v1 import broker_pb2, common_pb2
 from testing.outbox_frames import RecordedOutbox
 

@@ -16,7 +16,8 @@ from magnetar.client.message import unpickled
 from magnetar.metadata.cluster.feature_level import raise_level
 from magnetar.metadata.model.levels import NEWEST_LEVEL
 from magnetar.native.parts import BatchSlicer, Part
-from magnetar.shard.dispatch.dispatcher import Deliver, LoadedBatch
+from magnetar.shard.dispatch.dispatcher import Deliver
+from magnetar.shard.dispatch.loaded import LoadedBatch
 from magnetar.wire import replicated, selection
 from magnetar.wire.batch import TOMBSTONES, Codec, Columns, MalformedBatch, encode_batch, wrap_kafka_records
 from testing.broker_world import KEYSPACE, PATIENCE_S

@@ -18,10 +18,9 @@ from magnetar.managed_log.compaction_round import Round
 from magnetar.managed_log.compactor import Compactor
 from magnetar.managed_log.errors import CompactionBlocked
 from magnetar.managed_log.log import ManagedLog
-from magnetar.managed_log.segments import key_map
+from magnetar.managed_log.segments import key_map, span
 from magnetar.managed_log.segments.chain import Chain
 from magnetar.managed_log.trimming import Trimmer
-from magnetar.shard.dispatch import dispatcher_task
 from magnetar.shard.reader import ShardReader
 
 
@@ -170,8 +169,8 @@ def page_outlives_a_rewrite() -> None:
 
 
 def placeholders_are_delivered() -> None:
-    gaps_in = dispatcher_task.gaps_in
-    dispatcher_task.gaps_in = lambda entries: gaps_in(
+    gaps_in = span.gaps_in
+    span.gaps_in = lambda entries: gaps_in(
         type(entry)(entry.first_offset, entry.end_offset, 0, [one._replace(present=b"") for one in entry.batches])
         for entry in entries
     )

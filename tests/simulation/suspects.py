@@ -4,7 +4,8 @@ from typing import Any
 
 from simulation.oracle import Oracle
 
-from magnetar.shard.dispatch.dispatcher import Deliver, DispatchConsumer, LoadedBatch
+from magnetar.shard.dispatch.dispatcher import Deliver, DispatchConsumer
+from magnetar.shard.dispatch.loaded import LoadedBatch
 from magnetar.shard.dispatch.queue import QueueDispatch
 
 

@@ -3,7 +3,8 @@
 from typing import TYPE_CHECKING, Any
 
 from magnetar.catalog.partitions import partition_shards
-from magnetar.managed_log.segments.cache import StoredEntry
+from magnetar.managed_log.segments.span import Span
+from magnetar.managed_log.segments.stored_entry import StoredEntry
 from magnetar.wire.batch import kafka_records_of
 from testing.broker_world import TOPIC
 from testing.record_batches import KafkaRecord, read_records
@@ -22,13 +23,13 @@ def lose_entries(shard: ServedShard, *first_offsets: int) -> None:
     """From now on the log says that the messages of these entries are lost."""
     read = shard.log.read
 
-    async def read_rest(offset: int, **options: Any) -> list[StoredEntry]:
-        return [
+    async def read_rest(offset: int, **options: Any) -> Span:
+        return Span.of(
             StoredEntry(one.first_offset, one.end_offset, one.publish_time_us, ())
             if one.first_offset in first_offsets
             else one
             for one in await read(offset, **options)
-        ]
+        )
 
     shard.log.read = read_rest  # type: ignore[method-assign]
 

@@ -13,8 +13,9 @@ from magnetar.managed_log.appender import PendingBatch
 from magnetar.managed_log.errors import LogReleased, Released
 from magnetar.managed_log.log import ManagedLog
 from magnetar.managed_log.owned_shard import LogParts
-from magnetar.managed_log.segments.cache import ReadCache, StoredEntry
+from magnetar.managed_log.segments.cache import ReadCache
 from magnetar.managed_log.segments.retention import DEFAULT_RULES
+from magnetar.managed_log.segments.stored_entry import StoredEntry
 from magnetar.managed_log.settings import LogSettings
 from magnetar.metadata.cluster.ids import IdBlocks
 from magnetar.metadata.cluster.shards import ShardMetadata, shard_creation_operations

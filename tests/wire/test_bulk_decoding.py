@@ -6,8 +6,6 @@ from random import Random
 from magnetar.wire import batch
 from magnetar.wire.batch import BatchBody, Codec, Columns, MalformedBatch, decode_single, encode_batch, parse_header
 from magnetar.wire.columns import decode_properties
-from magnetar.wire.entry import EntryKind, encode_control, encode_entry, encode_lost, split_entry, split_plain
-from magnetar.wire.tags import TAG_BYTES
 
 SENDER = {"producer_id": bytes(16), "epoch": 0, "previous": -1, "last": 99}
 EXTENSIONS = [(batch.SCHEMA_ID, b"\0\1"), (batch.DELIVER_AT, bytes(8)), (batch.FOR_SUBSCRIPTION, b"")]
@@ -62,27 +60,13 @@ def test_a_single_message_is_decoded_as_by_the_general_decoder() -> None:
     assert check_single(encode_batch(Columns([bytes(70_000)]), **SENDER))
 
 
-def check_entry(payload: bytes) -> bool:
-    if (plain := split_plain(b"head" + payload, 4)) is None:
-        return False
-    info, batches = split_entry(payload)
-    assert info.kind is EntryKind.MESSAGES
-    assert plain == (info.first_offset, info.end_offset, info.publish_time_us, batches)
-    return True
-
-
-def test_an_entry_is_split_as_by_the_general_decoder() -> None:
+def test_a_damaged_batch_among_single_messages_is_noticed() -> None:
     rng = Random(2)
-    for _ in range(200):
-        counts = [rng.choice([1, 1, 3]) for _ in range(rng.randrange(1, 4))]
-        batches = [(random_batch(rng, count), b"", count) for count in counts]
-        payload = encode_entry(rng.randrange(1 << 40), 77, batches)
-        assert check_entry(payload)
-        assert not check_entry(encode_entry(5, 77, batches, [b"t" * TAG_BYTES] * len(batches)))
-        for _ in range(15):
-            check_entry(damaged(rng, payload))
-    others = encode_control(5, 7), encode_lost(5, 9, 7), encode_entry(5, 7, [(random_batch(rng, 3), b"\5", 2)])
-    assert not any(map(check_entry, others))
+    batches = [random_batch(rng) for _ in range(5)]
+    assert batch.decode_singles(batches) == list(map(decode_single, batches))
+    for at in range(len(batches[2])):
+        flipped = batches[2][:at] + bytes([batches[2][at] ^ 1]) + batches[2][at + 1 :]
+        assert at == 3 or batch.decode_singles([*batches[:2], flipped, *batches[3:]]) == [None] * 5  # 3 is reserved.
 
 
 def test_extensions_are_found_in_bulk_as_one_by_one() -> None:

@@ -72,7 +72,11 @@ class ReaderTask:
         self._record = record
 
     async def read(self, first: int, last: int, max_bytes: int = READ_BYTES_MAX) -> list[Entry]:
-        """Returns a non-empty prefix of the entries first..last (inclusive).
+        """Like `read_envelopes`, with an object for each entry."""
+        return entries_of(first, await self.read_envelopes(first, last, max_bytes))
+
+    async def read_envelopes(self, first: int, last: int, max_bytes: int = READ_BYTES_MAX) -> Sequence[bytes]:
+        """Returns the verified envelopes of a non-empty prefix of the entries first..last (inclusive).
 
         Raises:
             ValueError: Entry `first` is not confirmed.
@@ -92,7 +96,7 @@ class ReaderTask:
         if isinstance(outcome, Found):
             if self._rack and outcome.bookie not in self._order.near:
                 self._metrics.other_rack_read_bytes.inc(sum(map(len, outcome.entries)))
-            return _entries(first, outcome.entries)
+            return outcome.entries
         self._metrics.failed_reads.inc()
         kind = EntryMissing if outcome.proven else EntryUnavailable
         raise kind(self._record.ledger_id, first, outcome.responses)
@@ -156,6 +160,6 @@ class ReaderTask:
         return result.responses, result.message
 
 
-def _entries(first: int, envelopes: Sequence[bytes]) -> list[Entry]:
+def entries_of(first: int, envelopes: Sequence[bytes]) -> list[Entry]:
     fields = zip(count(first), envelope.payloads(envelopes), envelope.lacs(envelopes), envelopes)
     return list(map(tuple.__new__, repeat(Entry), fields))  # Calling the class would run Python code for each entry.

@@ -195,7 +195,10 @@ class Message(Generic[ValueT_co]):  # noqa: UP046
     @property
     def properties(self) -> dict[str, str]:
         """The message's properties, in a dict that no other message shares. Empty if there are none."""
-        return self._batch.properties[self._index]
+        try:
+            return self._batch.properties[self._index]
+        except MagnetarError:  # The damage may be in another stored batch of the same delivery.
+            return self.batch.properties[self.index]
 
     @property
     def deleted(self) -> bool:
@@ -212,7 +215,7 @@ class Message(Generic[ValueT_co]):  # noqa: UP046
     @property
     def publish_time(self) -> datetime:
         """The time when the broker accepted the message, in UTC. It never decreases within a shard."""
-        return self._batch.publish_time
+        return from_microseconds(self._batch._publish_time_us_of(self._index))
 
     @property
     def id(self) -> MessageId:
@@ -228,15 +231,16 @@ class Message(Generic[ValueT_co]):  # noqa: UP046
         It differs from `id` for copies: scheduled messages, dead letters, republished dead letters, and messages from
         another cluster or from an archive.
         """
-        text = original_id_in(self._batch.stored_properties[self._index], self.topic)
-        if text is None and (originals := self._batch._originals) is not None:
-            return MessageId(originals[0], originals[1][self._batch.indices[self._index]])
+        batch, index = self.batch, self.index
+        text = original_id_in(batch.stored_properties[index], self.topic)
+        if text is None and (originals := batch._originals) is not None:
+            return MessageId(originals[0], originals[1][batch.indices[index]])
         return self.id if text is None else MessageId.parse(text)
 
     @property
     def idempotency_key(self) -> str | None:
         """The idempotency key with which the message was sent, or None. Copies such as dead letters have it too."""
-        pairs = self._batch.stored_properties[self._index]
+        pairs = self.batch.stored_properties[self.index]
         return pairs.get(IDEMPOTENCY_KEY) if pairs else None
 
     @property
@@ -339,12 +343,12 @@ class Message(Generic[ValueT_co]):  # noqa: UP046
     @property
     def batch(self) -> MessageBatch[ValueT_co]:
         """The batch in which the message was delivered. A copy is the only message in its batch."""
-        return self._batch
+        return self._batch._stored_batch(self._index)
 
     @property
     def index(self) -> int:
         """The message's index in `batch`."""
-        return self._index
+        return 0 if self._batch._is_joined else self._index
 
     def __repr__(self) -> str:
         return f"<Message {self.id} of {self.topic}, {len(self.payload)} bytes>"
@@ -407,6 +411,8 @@ class MessageBatch(Generic[ValueT_co]):  # noqa: UP046
     _single: Single | None = None
     _sent: SentPart | None = None
     _keys: Sequence[str | bytes | None] = ()
+    _is_joined = False
+    """Whether the messages come from several stored batches (see `_fetcher/joined_batch.py`)."""
     cursor_version = 0
     """The version of the cursor that delivered the batch, or 0 for a reader."""
     is_key_ordered = False
@@ -550,6 +556,13 @@ class MessageBatch(Generic[ValueT_co]):  # noqa: UP046
         return iter(self.messages())
 
     # --- for the consumers of this package ---
+
+    def _stored_batch(self, index: int) -> MessageBatch[ValueT_co]:
+        """Returns the batch in which the application sees the message at this index."""
+        return self
+
+    def _publish_time_us_of(self, index: int) -> int:
+        return self.publish_time_us
 
     def _decoded_single(self) -> Single | None:
         """Returns the batch's only message, or None if the batch needs `body`, which takes much longer to create."""
@@ -768,7 +781,7 @@ class BatchOfOne(MessageBatch):
         """Returns a batch that holds a copy of the message."""
         batch, index = message.batch, message.index
         keys, event_times = batch.key_column, batch.event_time_column
-        properties = with_idempotency_key(batch.properties[index], message.idempotency_key)
+        properties = with_idempotency_key(message.properties, message.idempotency_key)
         if (stored := batch.stored_properties[index]) and ORIGINAL_ID in stored:
             properties = {**properties, ORIGINAL_ID: stored[ORIGINAL_ID]}
         if batch._originals is not None:

@@ -661,7 +661,7 @@ class OtherFilter(_message.Message):
     def __init__(self, where: _Optional[_Iterable[_Union[_metadata_pb2.FilterCondition, _Mapping]]] = ...) -> None: ...
 
 class Delivery(_message.Message):
-    __slots__ = ("handle", "cursor_epoch", "first_offset", "publish_time_us", "batch", "selection", "redeliveries", "excused", "expired", "part")
+    __slots__ = ("handle", "cursor_epoch", "first_offset", "publish_time_us", "batch", "selection", "redeliveries", "excused", "expired", "part", "batches", "first_offsets", "publish_times_us")
     HANDLE_FIELD_NUMBER: _ClassVar[int]
     CURSOR_EPOCH_FIELD_NUMBER: _ClassVar[int]
     FIRST_OFFSET_FIELD_NUMBER: _ClassVar[int]
@@ -672,6 +672,9 @@ class Delivery(_message.Message):
     EXCUSED_FIELD_NUMBER: _ClassVar[int]
     EXPIRED_FIELD_NUMBER: _ClassVar[int]
     PART_FIELD_NUMBER: _ClassVar[int]
+    BATCHES_FIELD_NUMBER: _ClassVar[int]
+    FIRST_OFFSETS_FIELD_NUMBER: _ClassVar[int]
+    PUBLISH_TIMES_US_FIELD_NUMBER: _ClassVar[int]
     handle: int
     cursor_epoch: int
     first_offset: int
@@ -682,7 +685,10 @@ class Delivery(_message.Message):
     excused: _containers.RepeatedScalarFieldContainer[int]
     expired: _containers.RepeatedScalarFieldContainer[int]
     part: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, handle: _Optional[int] = ..., cursor_epoch: _Optional[int] = ..., first_offset: _Optional[int] = ..., publish_time_us: _Optional[int] = ..., batch: _Optional[bytes] = ..., selection: _Optional[bytes] = ..., redeliveries: _Optional[_Iterable[int]] = ..., excused: _Optional[_Iterable[int]] = ..., expired: _Optional[_Iterable[int]] = ..., part: _Optional[_Iterable[int]] = ...) -> None: ...
+    batches: _containers.RepeatedScalarFieldContainer[bytes]
+    first_offsets: _containers.RepeatedScalarFieldContainer[int]
+    publish_times_us: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, handle: _Optional[int] = ..., cursor_epoch: _Optional[int] = ..., first_offset: _Optional[int] = ..., publish_time_us: _Optional[int] = ..., batch: _Optional[bytes] = ..., selection: _Optional[bytes] = ..., redeliveries: _Optional[_Iterable[int]] = ..., excused: _Optional[_Iterable[int]] = ..., expired: _Optional[_Iterable[int]] = ..., part: _Optional[_Iterable[int]] = ..., batches: _Optional[_Iterable[bytes]] = ..., first_offsets: _Optional[_Iterable[int]] = ..., publish_times_us: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class AckResult(_message.Message):
     __slots__ = ("request_id", "error", "next_offset", "cursor_epoch", "layout_epoch", "seeks", "positions", "without_effect")

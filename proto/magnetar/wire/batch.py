@@ -44,7 +44,8 @@ from array import array
 from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property
 from io import BytesIO
-from itertools import accumulate, compress, takewhile
+from itertools import accumulate, compress, repeat, takewhile
+from operator import eq, itemgetter
 from typing import TYPE_CHECKING, NamedTuple
 
 from fastcrc import crc32
@@ -94,6 +95,7 @@ __all__ = [
     "count_of",
     "decode_batch",
     "decode_single",
+    "decode_singles",
     "encode_batch",
     "encode_part",
     "extension_of",
@@ -101,6 +103,7 @@ __all__ = [
     "kafka_records_of",
     "may_have_event_times",
     "may_have_tombstones",
+    "only_slot",
     "only_subscription",
     "overwritten",
     "parse_body",
@@ -164,11 +167,14 @@ _START = struct.Struct(">HBxII")
 _FIELDS = struct.Struct(">HBxIHH16sQqqII")
 _HEADER = struct.Struct(">HBxIIHBxIHH16sQqqII")
 _CHECKED_FROM = _START.size
+_CHECKED_PART = itemgetter(slice(_CHECKED_FROM, None))
 _COUNT = struct.Struct(">I")
 _COUNT_AT = 16
 _ONE_SLOT = struct.Struct(">H")
 _FLAGS_AND_BODY_OFFSET = struct.Struct(">H54xI")
 _FLAGS_COUNT_AND_BODY_OFFSET = struct.Struct(">H2xI48xI")
+_FIRST_SLOT = struct.Struct(">12xH2xI52xH")
+"""The flags, the count, and the first of the slots that follow the header."""
 _FLAGS_AT = 12
 _PART_FIELDS = struct.Struct(">HBBIHH40sII")
 """Like _FIELDS, but with byte 15, and with the producer and its sequence numbers as one value."""
@@ -382,10 +388,12 @@ def count_of(data: bytes | memoryview) -> int:
 
 
 def with_extension_among(batches: Iterable[bytes | memoryview], kind: int) -> list[int]:
-    """Returns the positions of the validated batches that have an extension of this type."""
+    """Returns the positions of the validated batches that have an extension of this type. Skips empty bytes."""
     found: list[int] = []
     layout_of, extension_at = _FLAGS_COUNT_AND_BODY_OFFSET.unpack_from, _EXTENSION.unpack_from
     for at, data in enumerate(batches):
+        if not data:
+            continue
         flags, count, body_offset = layout_of(data, _FLAGS_AT)
         position = HEADER_SIZE + count * _SLOT_SIZE if flags & KEYED else HEADER_SIZE
         while position < body_offset:
@@ -408,6 +416,12 @@ def slots(data: bytes | memoryview, header: BatchHeader) -> array[int]:
     if sys.byteorder == "little":
         found.byteswap()
     return found
+
+
+def only_slot(data: bytes | memoryview) -> int | None:
+    """Returns the slot of a validated batch that has one message and its slot. Returns None for any other batch."""
+    flags, count, slot = _FIRST_SLOT.unpack_from(data)
+    return slot if count == 1 and flags & KEYED else None
 
 
 def extensions(data: bytes | memoryview, header: BatchHeader) -> list[tuple[int, bytes]]:
@@ -617,7 +631,7 @@ def decode_single(data: bytes) -> Single | None:
     those for which `BatchBody` gives the same values, and leaves all errors to it.
     """
     flags, codec, count, low, high, body_size, body_at = _SINGLE_HEADER.unpack_from(data)
-    if codec or count != 1 or body_size != len(data) - body_at - _BLOCK_AT:
+    if codec or count != 1 or flags > KEYED or body_size != len(data) - body_at - _BLOCK_AT:
         return None
     extensions: dict[int, bytes] = {}
     at = HEADER_SIZE + _SLOT_SIZE if flags & KEYED else HEADER_SIZE
@@ -656,6 +670,18 @@ def decode_single(data: bytes) -> Single | None:
     except struct.error, LookupError:
         return None
     return (data[at:], key, properties, time_us, extensions) if at + payload_size == len(data) else None
+
+
+def decode_singles(batches: Sequence[bytes]) -> list[Single | None]:
+    """Verifies the checksums of small batches, and returns `decode_single` of each.
+
+    All results are None if any batch is damaged. No Python code runs for each checksum.
+    """
+    sizes = list(map(len, batches))
+    expected = zip(repeat(MAGIC), repeat(VERSION), sizes, map(crc32.iscsi, map(_CHECKED_PART, batches)))
+    if min(sizes, default=0) >= HEADER_SIZE and all(map(eq, map(_START.unpack_from, batches), expected)):
+        return list(map(decode_single, batches))
+    return [None] * len(batches)
 
 
 def decode_batch(

@@ -24,8 +24,9 @@ Here each message of a batch has an offset, and the selection lists the messages
 """
 
 import struct
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from enum import IntEnum
+from itertools import accumulate
 from typing import NamedTuple
 
 from magnetar.wire import batch, selection
@@ -42,7 +43,6 @@ _COMPACTED_BATCH = struct.Struct(">QqII")
 _BATCH_START = struct.Struct(">3sxI8xI")
 """The magic number with the version, the length and the count in a batch's header."""
 _BATCH_FORM = struct.pack(">HB", batch.MAGIC, batch.VERSION)
-_new = tuple.__new__
 
 HEADER_SIZE = _HEADER.size
 BATCH_OVERHEAD = _LENGTHS.size
@@ -111,6 +111,23 @@ class EntryBatch(NamedTuple):
     def present_end(self) -> int:
         """The offset after the last message that is present."""
         return self.first_offset + (int.from_bytes(self.present, "little").bit_length() or self.count)
+
+
+class BatchColumns(NamedTuple):
+    """The batches of consecutive entries.
+
+    Attributes:
+        bounds: The first offset of each batch, followed by the end offset of the last.
+        times: The publish time of each batch in microseconds.
+        first_batches: The index of each entry's first batch.
+        selections: The selections that are not ALL, by the index of their batch.
+    """
+
+    bounds: list[int]
+    batches: list[bytes | memoryview]
+    times: list[int]
+    first_batches: list[int]
+    selections: dict[int, bytes]
 
 
 TimedBatch = tuple[EntryBatch, int]
@@ -217,74 +234,66 @@ def peek_entry(payload: bytes | memoryview) -> EntryInfo:
 
 
 def split_entry(payload: bytes | memoryview) -> tuple[EntryInfo, list[EntryBatch]]:
-    """Returns the header, and the batches with their offsets. Raises MalformedEntry.
-
-    Only the length and the count in each batch's header are checked. The checksum of the whole entry (see
-    `envelope.py`) already protects the other bytes.
-    """
+    """Returns the header, and the batches with their offsets. Raises MalformedEntry."""
     info = peek_entry(payload)
     if not info.batch_count:
         return info, []
     if info.kind == _COMPACTED:
         return info, [one for one, _ in split_compacted(payload)]
-    view = memoryview(payload)
-    if info.kind == _TAGGED:
-        view = view[: -info.batch_count * TAG_BYTES]
-    position = HEADER_SIZE + info.batch_count * BATCH_OVERHEAD
-    if position > len(view):
-        raise MalformedEntry(
-            f"the entry's batch lengths are truncated (batches=`{info.batch_count}` bytes=`{len(view)}`)"
-        )
-    batches: list[EntryBatch] = []
-    offset = info.first_offset
-    for batch_size, selection_size in _LENGTHS.iter_unpack(view[HEADER_SIZE:position]):
-        batch_at = position + selection_size
-        end = batch_at + batch_size
-        if end > len(view):
-            raise MalformedEntry(f"a batch in the entry is truncated (end=`{end}` bytes=`{len(view)}`)")
-        data: bytes | memoryview = view[batch_at:end]
-        if info.batch_count > 1 or batch_size < VIEWED_BYTES_MIN:
-            data = bytes(data)
-        chosen = bytes(view[position:batch_at])
-        count = _count(data, chosen)
-        batches.append(EntryBatch(offset, count, data, chosen))
-        offset += count
-        position = end
-    if position != len(view) or offset != info.end_offset:
-        raise MalformedEntry(
-            f"the batches do not match the entry header (end=`{position}` bytes=`{len(view)}` "
-            f"messages=`{offset - info.first_offset}` counted=`{info.message_count}`)"
-        )
-    return info, batches
+    bounds, batches, _, _, selections = split_entries([payload])
+    return info, [
+        EntryBatch(bounds[at], bounds[at + 1] - bounds[at], data, selections.get(at, selection.ALL))
+        for at, data in enumerate(batches)
+    ]
 
 
-def split_plain(envelope: bytes, start: int) -> tuple[int, int, int, list[EntryBatch]] | None:
-    """Like `split_entry` for the payload `envelope[start:]`, but several times as fast for the usual small entry.
+def split_entries(entries: Iterable[bytes | memoryview], start: int = 0) -> BatchColumns:
+    """Returns the batches of one or more consecutive entries of the kinds MESSAGES and TAGGED. Raises MalformedEntry.
 
-    Returns the first offset, the end offset, the publish time and the batches. Returns None unless the entry is valid,
-    has the kind MESSAGES, and has no selections.
+    The payload of each entry begins at position `start`. Only the length and the count in each batch's header are
+    checked. The checksum of the whole entry (see `envelope.py`) already protects the other bytes.
     """
+    _, batches, times, first_batches, selections = columns = BatchColumns([], [], [], [], {})
+    firsts, ends, lengths_at = [], [], start + HEADER_SIZE
     try:
-        kind, version, batch_count, message_count, first_offset, time_us = _HEADER.unpack_from(envelope, start)
-        if kind != _MESSAGES or version != VERSION or not batch_count:
-            return None
-        start += HEADER_SIZE
-        position, offset = start + batch_count * BATCH_OVERHEAD, first_offset
-        batches: list[EntryBatch] = []
-        for size, selection_size in _LENGTHS.iter_unpack(envelope[start:position]):
-            form, length, count = _BATCH_START.unpack_from(envelope, position)
-            if selection_size or form != _BATCH_FORM or length != size or not 0 < count <= batch.COUNT_MAX:
-                return None
-            if not batch.HEADER_SIZE <= size < VIEWED_BYTES_MIN:
-                return None
-            batches.append(_new(EntryBatch, (offset, count, envelope[position : position + size], b"", b"")))
-            position += size
-            offset += count
+        for data in entries:
+            kind, version, batch_count, messages, first_offset, time_us = _HEADER.unpack_from(data, start)
+            if version != VERSION or kind not in _WITH_BATCHES or not batch_count:
+                raise MalformedEntry(f"the entry has an unknown format (kind=`{kind}` version=`{version}`)")
+            firsts.append(first_offset)
+            ends.append(first_offset + messages)
+            first_batches.append(len(batches))
+            at = lengths_at + batch_count * BATCH_OVERHEAD
+            source = memoryview(data) if batch_count == 1 and len(data) - at >= VIEWED_BYTES_MIN else bytes(data)
+            for size, selection_size in _LENGTHS.iter_unpack(source[lengths_at:at]):
+                if selection_size:
+                    selections[len(batches)] = bytes(source[at : (at := at + selection_size)])
+                batches.append(source[at : (at := at + size)])
+                times.append(time_us)
+            if (at + batch_count * TAG_BYTES if kind == _TAGGED else at) != len(data):
+                raise MalformedEntry(f"the batches do not match the entry header (end=`{at}` bytes=`{len(data)}`)")
     except struct.error:
-        return None
-    if position != len(envelope) or offset != first_offset + message_count or offset > OFFSET_MAX:
-        return None
-    return first_offset, offset, time_us, batches
+        raise MalformedEntry("the entry's header or its batch lengths are truncated") from None
+    bounds = columns.bounds
+    bounds += accumulate(_counts(batches, selections), initial=firsts[0])
+    if firsts != list(map(bounds.__getitem__, first_batches)) or ends != [*firsts[1:], bounds[-1]]:
+        raise MalformedEntry(
+            f"the batches do not match the offsets in the entry headers (first_offset=`{firsts[0]}` "
+            f"messages=`{bounds[-1] - firsts[0]}` counted=`{ends[-1] - firsts[0]}`)"
+        )
+    if bounds[-1] > OFFSET_MAX:
+        raise MalformedEntry(f"the entry's offsets are out of range (end_offset=`{bounds[-1]}`)")
+    return columns
+
+
+def _counts(batches: Sequence[bytes | memoryview], selections: dict[int, bytes]) -> Sequence[int]:
+    """Returns the number of selected messages in each batch. Raises MalformedEntry."""
+    sizes = tuple(map(len, batches))
+    if not selections and min(sizes) >= batch.HEADER_SIZE:
+        forms, lengths, counts = zip(*map(_BATCH_START.unpack_from, batches), strict=True)
+        if lengths == sizes and set(forms) == {_BATCH_FORM} and 0 < min(counts) <= max(counts) <= batch.COUNT_MAX:
+            return counts
+    return [_count(data, selections.get(at, selection.ALL)) for at, data in enumerate(batches)]
 
 
 def tags_of(payload: bytes | memoryview, batch_count: int) -> list[bytes]:

@@ -6,7 +6,7 @@ messages is always written as empty bytes, never as a bitmap of ones. A selectio
 """
 
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import accumulate, chain, compress, pairwise
 
 ALL = b""
@@ -98,6 +98,27 @@ def from_runs(runs: Sequence[int]) -> bytes:
 def within(inner: bytes, outer: bytes, count: int) -> bytes:
     """Returns `inner` as a selection from a batch that has only the messages of `outer`."""
     return ALL if inner == outer else from_mask(bytes(compress(to_mask(inner, count), to_mask(outer, count))))
+
+
+def numbers_within(
+    redeliveries: Sequence[int], excused: Sequence[int], expired: Sequence[int]
+) -> Callable[[int, int], tuple[tuple[int, ...], tuple[int, ...], tuple[int, ...]]]:
+    """Divides these three fields of a delivery of several batches.
+
+    The result takes the index of a first message and a count, and returns the fields for a delivery of that range.
+    """
+    earlier = dict(zip(redeliveries[::2], redeliveries[1::2], strict=False))
+    harmless, ended = dict(zip(excused[::2], excused[1::2], strict=False)), set(expired)
+
+    def within(start: int, count: int) -> tuple[tuple[int, ...], tuple[int, ...], tuple[int, ...]]:
+        places = range(start, start + count)
+        return (
+            tuple([number for at in places if at in earlier for number in (at - start, earlier[at])]),
+            tuple([number for at in places if at in harmless for number in (at - start, harmless[at])]),
+            tuple([at - start for at in places if at in ended]),
+        )
+
+    return within
 
 
 def count_of(selection: bytes, count: int) -> int:

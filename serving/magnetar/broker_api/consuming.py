@@ -16,7 +16,7 @@ from magnetar.metadata.model.records import Anchor, SubscriptionType
 from magnetar.metadata.txns.subscriptions import is_from_before_restore
 from magnetar.node.authorization import Resource, Rule
 from magnetar.node.rpc import invalid_argument, unavailable
-from magnetar.shard.dispatch.dispatcher import LoadedBatch
+from magnetar.shard.dispatch.loaded import LoadedBatch
 from magnetar.shard.dispatch.redelivery import NackedMessages
 from magnetar.shard.limits.accounts import Accounts
 from magnetar.shard.limits.pacer import ConsumerPacer
@@ -201,7 +201,6 @@ class Consuming:
             subscription.name_filter(port, where)
             consumer.other_filter = None if where == subscription.where else subscription.where
             subscription.pace(port, consumer.pacer)
-            subscription.allow_runs(port)
 
     async def _key_order(
         self, shard: ServedShard, subscription: Subscription, request: broker_pb2.OpenSubscription
@@ -228,7 +227,6 @@ class Consuming:
             reader.require_tombstones(request.compacted_to if request.HasField("compacted_to") else None, start)
         consumer = ShardConsumer(shard, port, client, self._accounts, is_native=is_native)
         reader.pace(consumer.pacer)
-        reader.allow_runs()
         consumer.reader, consumer.attached = reader, reader.start()
         return consumer
 

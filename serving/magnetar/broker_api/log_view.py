@@ -2,7 +2,7 @@
 
 from typing import NamedTuple
 
-from magnetar.managed_log.segments.cache import StoredEntry
+from magnetar.managed_log.segments.span import Span
 from magnetar.shard.shard import ServedShard
 
 
@@ -17,7 +17,7 @@ class LogView(NamedTuple):
         log = self.shard.log
         return log.end_offset if self.uncommitted else max(log.kept_from, log.stable_offset)
 
-    async def read(self, offset: int, max_bytes: int = 1 << 20, *, reads_ahead: bool = True) -> list[StoredEntry]:
+    async def read(self, offset: int, max_bytes: int = 1 << 20, *, reads_ahead: bool = True) -> Span:
         """Returns entries, starting with the one that holds the offset, or [] at the end. Raises LogError."""
         return await self.shard.log.read(
             offset, max_bytes=max_bytes, tail=not reads_ahead, uncommitted=self.uncommitted

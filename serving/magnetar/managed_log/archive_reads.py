@@ -20,8 +20,8 @@ from weakref import ref
 from magnetar.managed_log.errors import ArchiveDamaged, OffsetTrimmed, Released, TierUnavailable
 from magnetar.managed_log.offloading import BLOCK_LEVELS
 from magnetar.managed_log.owned_shard import OwnedShard
-from magnetar.managed_log.segments.cache import ENTRY_BYTES_OVERHEAD, ReadCache, StoredEntry
-from magnetar.managed_log.segments.gaps import stored_entries
+from magnetar.managed_log.segments.cache import ENTRY_BYTES_OVERHEAD, ReadCache
+from magnetar.managed_log.segments.span import EMPTY, Span
 from magnetar.managed_log.tier_access import TierAccess
 from magnetar.metadata.model.records import Archive, Segment, TimestampBounds
 from magnetar.metadata.store import MetadataError
@@ -48,7 +48,7 @@ TIMES_KEPT = 256
 WHOLE_OBJECT = -1
 """The position in a report of damage that was found by checking a whole object."""
 
-Entries = asyncio.Future[list[StoredEntry]]
+Entries = asyncio.Future[Span]
 HeaderTest = Callable[[ArchiveHeader], bool]
 
 
@@ -89,7 +89,7 @@ class ArchiveReads:
 
     # --- reading ---
 
-    async def read(self, offset: int, *, max_bytes: int | None = None) -> list[StoredEntry]:
+    async def read(self, offset: int, *, max_bytes: int | None = None) -> Span:
         self._shard.check_served()
         reading = self._reading.get(offset) or self._begin(offset, max_bytes)
         try:
@@ -122,9 +122,9 @@ class ArchiveReads:
         FETCHED_KEPT_S, so that the caller makes progress even if the cache has dropped the entries again.
         """
 
-        async def kept_entries() -> list[StoredEntry]:
+        async def kept_entries() -> Span:
             entries = await self.read(offset, max_bytes=max_bytes)
-            return entries if max_bytes else entries[:1]
+            return entries if max_bytes else entries.part(offset, 1)
 
         def forget(fetched: Callable[[], Entries | None]) -> None:
             if offset in self._fetched and self._fetched[offset] is fetched():
@@ -157,7 +157,7 @@ class ArchiveReads:
         reading.add_done_callback(done)
         return reading
 
-    async def _read(self, offset: int, size_bytes: int, is_limit: bool) -> list[StoredEntry]:
+    async def _read(self, offset: int, size_bytes: int, is_limit: bool) -> Span:
         """Reads at least one block. The number of blocks is rounded down if the size is a limit, and otherwise up."""
         head = await self.head_at(offset)
         rows = head.header.index
@@ -178,25 +178,24 @@ class ArchiveReads:
             # The damage may be in a later block, so try to read only the first block.
             found = await self._blocks(head, first, first + 1)
         self._shard.check_served()
-        entries = [entry for entry in found if entry.end_offset > offset]
-        for entry in entries:
-            self._cache.put_read(self._shard.shard_id, entry)
-        return entries
+        span = found.part(offset)
+        self._cache.put_read(self._shard.shard_id, span)
+        return span
 
-    async def _blocks(self, head: ObjectHead, first: int, end: int) -> list[StoredEntry]:
+    async def _blocks(self, head: ObjectHead, first: int, end: int) -> Span:
         """Returns the entries of these blocks, except for entries that hold no messages."""
-        entries, parsed_bytes = [], 0
+        spans, envelopes, parsed_bytes = list[Span](), list[bytes](), 0
         start, length = head.byte_range(first, end)
         async with self._using(head.header.number, start) as name:
             for entry in decode_blocks(head, await self._tier.read_archived(name, start, length), first, end):
                 # Without the copy, one cached entry would keep the whole response in memory.
-                if entry.info.message_count:
-                    entries += stored_entries(bytes(entry.payload))
+                envelopes.append(bytes(entry.envelope))
                 parsed_bytes += len(entry.envelope) + ENTRY_BYTES_OVERHEAD * (1 + entry.info.batch_count)
                 if parsed_bytes >= PARSED_BYTES_MAX:
-                    parsed_bytes = 0
+                    spans.append(Span.parse(envelopes))
+                    envelopes, parsed_bytes = [], 0
                     await asyncio.sleep(0)
-        return entries
+            return EMPTY.followed_by([*spans, Span.parse(envelopes)])
 
     async def head(self, number: int) -> ObjectHead:
         """Returns the header of an object."""

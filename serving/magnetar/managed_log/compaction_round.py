@@ -31,7 +31,6 @@ from magnetar.managed_log.deletion import fitting
 from magnetar.managed_log.errors import CompactionBlocked, OffsetTrimmed, ReadFailed
 from magnetar.managed_log.owned_shard import OwnedShard
 from magnetar.managed_log.segment_reads import SegmentReads
-from magnetar.managed_log.segments.cache import StoredEntry
 from magnetar.managed_log.segments.chain import untrimmed
 from magnetar.managed_log.segments.compaction import (
     RETENTION_PARTS,
@@ -43,6 +42,7 @@ from magnetar.managed_log.segments.compaction import (
 )
 from magnetar.managed_log.segments.gaps import committed, stored_entries
 from magnetar.managed_log.segments.key_map import KeyMap
+from magnetar.managed_log.segments.stored_entry import StoredEntry
 from magnetar.managed_log.trimming import Trimmer
 from magnetar.metadata.cluster.shards import PageNotFound, ShardChange
 from magnetar.metadata.model.records import (

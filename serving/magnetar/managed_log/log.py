@@ -42,10 +42,12 @@ from magnetar.managed_log.ownership import LogOwnership
 from magnetar.managed_log.recovery import Inheritance, OnLoss, TakenOver, end_ledgers, inherit, take_over
 from magnetar.managed_log.replay import ReplayLimit
 from magnetar.managed_log.segment_reads import SegmentReads
-from magnetar.managed_log.segments.cache import ReadCache, StoredEntry
+from magnetar.managed_log.segments.cache import ReadCache
 from magnetar.managed_log.segments.chain import Chain
 from magnetar.managed_log.segments.gaps import TaggedEntry, committed
 from magnetar.managed_log.segments.retention import LOOK_AGAIN_LEAST_US, ClosedLog, RetentionRules, look_again_us
+from magnetar.managed_log.segments.span import EMPTY, Span
+from magnetar.managed_log.segments.stored_entry import StoredEntry
 from magnetar.managed_log.tiered_reads import LogArchive, TieredReads
 from magnetar.managed_log.trimming import Trimmer
 from magnetar.metadata.cluster.shards import ShardMetadata
@@ -350,7 +352,7 @@ class ManagedLog:
                 stored = self._tagged_entry(entry, parts, tags)
             else:
                 stored = StoredEntry(entry.first_offset, entry.end_offset, entry.publish_time_us, parts)
-            self._cache.put_appended(self.shard_id, stored)
+            self._cache.put_appended(self.shard_id, Span.of((stored,)))
             self._reads.appended(ledger_id, entry.entry_id, stored)
             self.trimmer.appended(stored)
             if self.on_entry is not None:
@@ -391,10 +393,10 @@ class ManagedLog:
 
     async def read(
         self, offset: int, *, max_bytes: int = 1 << 20, tail: bool = False, uncommitted: bool = False
-    ) -> list[StoredEntry]:
+    ) -> Span:
         """Returns about `max_bytes` of entries, starting with the entry that holds the offset.
 
-        Returns at least one entry, or [] at or beyond the stable offset. Aborted batches are replaced by gaps. Raises
+        Returns at least one entry, or none at or beyond the stable offset. Aborted batches are replaced by gaps. Raises
         OffsetTrimmed, ReadFailed (retriable) or LogReleased.
 
         Args:
@@ -403,16 +405,16 @@ class ManagedLog:
         """
         self._shard.check_served()
         if offset >= (self.end_offset if uncommitted else self.stable_offset):
-            return []
+            return EMPTY
         if offset < self.start_offset:
             raise OffsetTrimmed(offset, self.start_offset)
-        entries = self._cache.get(self.shard_id, offset, max_bytes)
-        if not entries:
+        span = self._cache.get(self.shard_id, offset, max_bytes)
+        if span is None:
             size_bytes = min(max_bytes, self._shard.settings.read_bytes) if tail or self.is_cache_crowded else None
-            entries = _first_bytes(await self._source.read(offset, max_bytes=size_bytes), max_bytes)
+            span = (await self._source.read(offset, max_bytes=size_bytes)).part(offset, max_bytes)
         if not tail and not self.is_cache_crowded:
-            self._source.read_ahead(entries[-1].end_offset)
-        return self._committed(entries, offset) if self.transactions.covered_offset and not uncommitted else entries
+            self._source.read_ahead(span.end_offset)
+        return self._committed(span, offset) if self.transactions.covered_offset and not uncommitted else span
 
     @property
     def is_cache_crowded(self) -> bool:
@@ -428,14 +430,14 @@ class ManagedLog:
         """Returns whether a `read` at this offset would be served from the cache."""
         return self._cache.has(self.shard_id, offset)
 
-    def _committed(self, entries: list[StoredEntry], offset: int) -> list[StoredEntry]:
+    def _committed(self, span: Span, offset: int) -> Span:
         if offset < self.start_offset:  # A trim during the read has dropped the aborted offsets of these entries.
             raise OffsetTrimmed(offset, self.start_offset)
         stable_offset, aborted = self.stable_offset, self.transactions.aborted
-        first, end = entries[0].first_offset, entries[-1].end_offset
+        first, end = span.first_offset, span.end_offset
         if end <= stable_offset and not (aborted and aborted.range_cardinality(first, end)):
-            return entries
-        return committed(entries, offset, stable_offset, aborted)
+            return span
+        return Span.of(committed(span, offset, stable_offset, aborted))
 
     async def read_entry(self, offset: int) -> StoredEntry:
         """Returns the entry that holds the offset. This is cheaper than `read` if no further entries are needed.
@@ -443,7 +445,7 @@ class ManagedLog:
         Raises the same errors as `read`, and IndexError if the offset is at or beyond the stable offset.
         """
         entry = await self._stored_entry(offset, self.stable_offset)
-        return self._committed([entry], offset)[0] if self.transactions.covered_offset else entry
+        return self._committed(Span.of((entry,)), offset)[0] if self.transactions.covered_offset else entry
 
     async def _stored_entry(self, offset: int, end_offset: int) -> StoredEntry:
         self._shard.check_served()
@@ -901,12 +903,3 @@ class ManagedLog:
         if record.compaction.rewrites != self._rewrites:
             self._rewrites = record.compaction.rewrites
             self._cache.forget(self.shard_id)
-
-
-def _first_bytes(entries: list[StoredEntry], max_bytes: int) -> list[StoredEntry]:
-    """Returns the leading entries that add up to about `max_bytes`, and at least one entry."""
-    count = 0
-    while count < len(entries) and max_bytes > 0:
-        max_bytes -= entries[count].size
-        count += 1
-    return entries[: max(count, 1)]

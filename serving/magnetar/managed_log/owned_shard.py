@@ -23,10 +23,11 @@ from magnetar.ledger.writer import CommitOutcome
 from magnetar.ledger.writer_task import WriterTask
 from magnetar.managed_log.errors import LogReleased, Released
 from magnetar.managed_log.metrics import CompactionMetrics, MergeMetrics
-from magnetar.managed_log.segments.cache import ReadCache, StoredEntry
+from magnetar.managed_log.segments.cache import ReadCache
 from magnetar.managed_log.segments.compaction import CompactionRules
 from magnetar.managed_log.segments.key_map import KeyMap
 from magnetar.managed_log.segments.retention import RetentionRules
+from magnetar.managed_log.segments.stored_entry import StoredEntry
 from magnetar.managed_log.settings import LogSettings
 from magnetar.managed_log.tier_access import TierAccess
 from magnetar.metadata.cluster.ids import IdBlocks
@@ -65,7 +66,7 @@ class TierParts:
     prepare: Callable[[ShardRecord], Awaitable[TopicFolder]]
 
 
-LogRead = Callable[[int], Awaitable[list[StoredEntry]]]
+LogRead = Callable[[int], Awaitable[Sequence[StoredEntry]]]
 """Reads the committed messages of a log from an offset on."""
 
 

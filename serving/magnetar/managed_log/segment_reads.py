@@ -8,26 +8,26 @@ Reading ahead, compaction and offloading give way to the broker's live traffic (
 
 import asyncio
 from collections import OrderedDict
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from functools import partial
-from operator import attrgetter
 from typing import Protocol, TypeVar
 
 from magnetar.ledger.errors import ReadError
 from magnetar.ledger.priority import STEP_BYTES
-from magnetar.ledger.reader_task import Entry, ReaderTask
+from magnetar.ledger.reader_task import Entry, ReaderTask, entries_of
 from magnetar.managed_log.errors import OffsetTrimmed, ReadFailed, Released
 from magnetar.managed_log.owned_shard import OwnedShard
-from magnetar.managed_log.segments.cache import ReadCache, StoredEntry
+from magnetar.managed_log.segments.cache import ReadCache
 from magnetar.managed_log.segments.chain import Chain, PageNeeded
 from magnetar.managed_log.segments.entry_index import EntryIndex
-from magnetar.managed_log.segments.gaps import stored_entries
+from magnetar.managed_log.segments.span import EMPTY, Span
+from magnetar.managed_log.segments.stored_entry import StoredEntry
 from magnetar.metadata.cluster.shards import PageNotFound
 from magnetar.metadata.model.records import LedgerRecord, Segment
 from magnetar.metadata.store import MetadataUnavailable
 from magnetar.runtime.shielding import shield
-from magnetar.wire.entry import EntryInfo, EntryKind, MalformedEntry, peek_entry, split_plain
-from magnetar.wire.envelope import HEADER_SIZE
+from magnetar.wire.entry import EntryInfo, EntryKind, MalformedEntry, peek_entry
+from magnetar.wire.envelope import HEADER_SIZE, payload
 
 SOURCES_MAX = 32
 """The maximum number of segments per log for which a reader is cached."""
@@ -64,7 +64,7 @@ class SegmentSource(Protocol):
     The asynchronous methods raise ReadFailed, or OffsetTrimmed for messages that this source no longer has.
     """
 
-    async def read(self, offset: int, *, max_bytes: int | None = None) -> list[StoredEntry]:
+    async def read(self, offset: int, *, max_bytes: int | None = None) -> Span:
         """Returns at least one entry, starting with the entry that holds the offset, and puts them into the cache."""
 
     def read_ahead(self, offset: int) -> None:
@@ -101,17 +101,31 @@ class _Source:
     def end_entry(self) -> int:
         return self.last_entry() + 1
 
-    def was_read(self, entries: list[Entry], read_bytes: int) -> None:
+    def was_read(self, entries: Sequence[bytes], read_bytes: int) -> None:
         size_bytes = _payload_bytes(entries)
         self.entries_per_read = max(1, int(FILLED * read_bytes * len(entries) / max(1, size_bytes)))
 
 
-def _payload_bytes(entries: list[Entry]) -> int:
-    return sum(map(len, map(attrgetter("payload"), entries)))
+def _payload_bytes(entries: Sequence[bytes]) -> int:
+    return sum(map(len, entries)) - HEADER_SIZE * len(entries)
 
 
-_Fetch = Callable[[_Source, int], Awaitable[list[Entry]]]
-"""Reads consecutive entries of a segment, starting at an entry id."""
+def _header(envelope: bytes, entry_id: int) -> EntryInfo:
+    try:
+        return peek_entry(payload(envelope))
+    except MalformedEntry as error:
+        raise ReadFailed(f"cannot parse a log entry: {error} (entry=`{entry_id}`)") from error
+
+
+def _span(envelopes: Sequence[bytes], first_entry: int) -> Span:
+    try:
+        return Span.parse(envelopes)
+    except MalformedEntry as error:
+        raise ReadFailed(f"cannot parse a log entry: {error} (first_entry=`{first_entry}`)") from error
+
+
+_Fetch = Callable[[_Source, int], Awaitable[Sequence[bytes]]]
+"""Reads the envelopes of consecutive entries of a segment, starting at an entry id."""
 
 
 class SegmentReads:
@@ -123,7 +137,7 @@ class SegmentReads:
         self._cache = cache
         self._end_offset = end_offset
         self._sources: OrderedDict[int, _Source] = OrderedDict()
-        self._reading: dict[int, asyncio.Future[list[StoredEntry]]] = {}
+        self._reading: dict[int, asyncio.Future[Span]] = {}
         self._prefetched: tuple[tuple[int, int], ...] = ()
         """The first offset and the end offset of each of the last reads ahead."""
         self._appended_bytes = 0
@@ -167,7 +181,7 @@ class SegmentReads:
 
     # --- reading ---
 
-    async def read(self, offset: int, *, max_bytes: int | None = None) -> list[StoredEntry]:
+    async def read(self, offset: int, *, max_bytes: int | None = None) -> Span:
         """Returns entries starting with the entry that holds the offset, which must be in the log.
 
         Reads about `max_bytes` (by default `read_bytes`), and at least one entry. Raises OffsetTrimmed or ReadFailed.
@@ -199,25 +213,25 @@ class SegmentReads:
             self._note_prefetched
         )
 
-    def _note_prefetched(self, reading: asyncio.Future[list[StoredEntry]]) -> None:
+    def _note_prefetched(self, reading: asyncio.Future[Span]) -> None:
         if not reading.cancelled() and reading.exception() is None:
-            entries = reading.result()
-            self._prefetched = ((entries[0].first_offset, entries[-1].end_offset), *self._prefetched)[:PREFETCHED_MAX]
+            span = reading.result()
+            self._prefetched = ((span.first_offset, span.end_offset), *self._prefetched)[:PREFETCHED_MAX]
 
     async def ledger_entries(self, offset: int) -> AsyncIterator[Entry]:
         """Yields the entries of a closed segment, from the one that holds the offset on, without caching them."""
         source = await self._source_at(offset)
         entry_id = await self._find_offset(source, offset)
         while entry_id < source.end_entry:
-            for entry in await self._read_in_background(source, entry_id, reads=1):
+            for entry in entries_of(entry_id, await self._read_in_background(source, entry_id, reads=1)):
                 entry_id += 1
                 yield entry
 
-    def _begin(self, offset: int, fetch: _Fetch) -> asyncio.Future[list[StoredEntry]]:
+    def _begin(self, offset: int, fetch: _Fetch) -> asyncio.Future[Span]:
         reading = asyncio.ensure_future(self._read(offset, fetch))
         self._reading[offset] = reading
 
-        def done(_: asyncio.Future[list[StoredEntry]]) -> None:
+        def done(_: asyncio.Future[Span]) -> None:
             del self._reading[offset]
             if not reading.cancelled():
                 reading.exception()  # a failed read ahead is not an error: the reader of the offset tries again
@@ -225,10 +239,10 @@ class SegmentReads:
         reading.add_done_callback(done)
         return reading
 
-    async def _read(self, offset: int, fetch: _Fetch) -> list[StoredEntry]:
-        entries = await self._between_rewrites(partial(self._read_once, offset, fetch))
-        self._cache.put_read(self._shard.shard_id, *entries)
-        return entries
+    async def _read(self, offset: int, fetch: _Fetch) -> Span:
+        span = await self._between_rewrites(partial(self._read_once, offset, fetch))
+        self._cache.put_read(self._shard.shard_id, span)
+        return span
 
     async def _between_rewrites(self, read: Callable[[], Awaitable[T]]) -> T:
         """Returns the result of a read during which compaction replaced no segment.
@@ -247,33 +261,29 @@ class SegmentReads:
                     return result
         raise ReadFailed(f"segments kept being compacted during a read: try again (shard=`{self._shard.shard_id}`)")
 
-    async def _read_once(self, offset: int, fetch: _Fetch) -> list[StoredEntry]:
+    async def _read_once(self, offset: int, fetch: _Fetch) -> Span:
         source = await self._source_at(offset)
         entry_id = await self._find_offset(source, offset)
-        entries: list[StoredEntry] = []
-        following, unindexed_bytes = entry_id, INDEXED_BYTES
-        while not entries and entry_id < source.end_entry:
-            fetched = await fetch(source, entry_id)
-            end_offset = self._end_offset()
-            for entry in fetched:
-                parts = self._store(entry)
-                entry_id = entry.entry_id + 1
-                for stored in parts:
-                    if offset < stored.end_offset <= end_offset and stored.first_offset < stored.end_offset:
-                        if unindexed_bytes >= INDEXED_BYTES:
-                            unindexed_bytes = 0
-                            source.index.add(entry.entry_id, parts[0].first_offset, parts[-1].publish_time_us)
-                        unindexed_bytes += stored.size
-                        entries.append(stored)
-                        following = entry_id
-        if not entries or entries[0].first_offset > offset:
+        span = EMPTY
+        while not span and entry_id < source.end_entry:
+            envelopes = list(await fetch(source, entry_id))
+            first, end_offset = entry_id, self._end_offset()
+            entry_id += len(envelopes)
+            while envelopes and _header(envelopes[-1], first + len(envelopes) - 1).end_offset > end_offset:
+                envelopes.pop()
+            span = _span(envelopes, first).part(offset)
+        if not span or span.first_offset > offset:
             raise ReadFailed(
                 f"the segment does not hold the offset (ledger=`{source.segment.ledger_id}` offset=`{offset}`)"
             )
-        source.index.expect_read(following, entries[-1].end_offset)
-        return entries
+        step = max(1, INDEXED_BYTES * len(envelopes) // max(1, span.size_bytes))
+        for at in range(0, len(envelopes), step):
+            info = _header(envelopes[at], first + at)
+            source.index.add(first + at, info.first_offset, info.publish_time_us)
+        source.index.expect_read(first + len(envelopes), span.end_offset)
+        return span
 
-    async def _read_in_background(self, source: _Source, first: int, reads: int) -> list[Entry]:
+    async def _read_in_background(self, source: _Source, first: int, reads: int) -> Sequence[bytes]:
         """Like `_read_concurrently`, but gives way to live traffic.
 
         Only a read that is expected to be full does so. A reader near the end of the log is itself live traffic.
@@ -292,7 +302,7 @@ class SegmentReads:
 
     async def _read_concurrently(
         self, source: _Source, first: int, reads: int, max_bytes: int | None = None
-    ) -> list[Entry]:
+    ) -> Sequence[bytes]:
         """Reads consecutive entries starting at `first`, using up to `reads` concurrent reads.
 
         Entries that do not fit are left for the next call.
@@ -304,39 +314,31 @@ class SegmentReads:
         source.was_read(found, read_bytes)
         return found
 
-    async def _read_ranges(self, source: _Source, first: int, reads: int) -> list[Entry]:
+    async def _read_ranges(self, source: _Source, first: int, reads: int) -> Sequence[bytes]:
         """Requests only the entries that are expected to fit, so that the bookie loads none that it cannot send."""
         last, step, read_bytes = source.end_entry - 1, source.entries_per_read, self._shard.settings.read_bytes
         starts = range(first, min(first + reads * step, last + 1), step)
         asked = (self._entries(source, start, min(start + step - 1, last), read_bytes) for start in starts)
-        found: list[Entry] = []
+        found: list[bytes] = []
         for start, part in zip(starts, await asyncio.gather(*asked), strict=True):
             if start == first + len(found):
                 found += part
         source.was_read(found, read_bytes)
         return found
 
-    def _store(self, entry: Entry) -> list[StoredEntry]:
-        if (plain := split_plain(entry.envelope, HEADER_SIZE)) is not None:
-            return [StoredEntry(*plain)]
-        try:
-            return stored_entries(entry.payload)
-        except MalformedEntry as error:
-            raise ReadFailed(f"cannot parse a log entry: {error} (entry=`{entry.entry_id}`)") from error
-
-    async def _entries(self, source: _Source, first: int, last: int, max_bytes: int) -> list[Entry]:
+    async def _entries(self, source: _Source, first: int, last: int, max_bytes: int) -> Sequence[bytes]:
         """Reads a range of entries. After a failure, rereads a closed ledger's record and retries once.
 
         Repair may have moved the ledger to other bookies.
         """
         self._check_not_trimmed(source)
         try:
-            return await source.reader.read(first, last, max_bytes)
+            return await source.reader.read_envelopes(first, last, max_bytes)
         except ReadError as error:
             if not await self._refresh(source):
                 raise self._failed(source, error) from error
         try:
-            return await source.reader.read(first, last, max_bytes)
+            return await source.reader.read_envelopes(first, last, max_bytes)
         except ReadError as error:
             raise self._failed(source, error) from error
 
@@ -456,11 +458,7 @@ class SegmentReads:
         return low
 
     async def _info(self, source: _Source, entry_id: int) -> EntryInfo:
-        entries = await self._entries(source, entry_id, entry_id, 1)
-        try:
-            info = peek_entry(entries[0].payload)
-        except MalformedEntry as error:
-            raise ReadFailed(f"cannot parse a log entry: {error} (entry=`{entry_id}`)") from error
+        info = _header((await self._entries(source, entry_id, entry_id, 1))[0], entry_id)
         source.index.add(entry_id, info.first_offset, info.publish_time_us)
         return info
 
@@ -483,7 +481,7 @@ class SegmentReads:
             info = await self._info(source, entry_id)
             if info.kind is not EntryKind.COMPACTED:
                 return info.first_offset
-            parts = self._store((await self._entries(source, entry_id, entry_id, 1))[0])
+            parts = _span(await self._entries(source, entry_id, entry_id, 1), entry_id)
             return next((part.first_offset for part in parts if part.publish_time_us >= time_us), info.end_offset)
         return end_offset if segment.messages == 0 else min(segment.end_offset, end_offset)
 

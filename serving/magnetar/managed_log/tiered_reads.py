@@ -11,8 +11,9 @@ from magnetar.managed_log.errors import (
 from magnetar.managed_log.offloading_task import Offloader
 from magnetar.managed_log.owned_shard import OwnedShard
 from magnetar.managed_log.segment_reads import SegmentReads, SegmentSource
-from magnetar.managed_log.segments.cache import ReadCache, StoredEntry
+from magnetar.managed_log.segments.cache import ReadCache
 from magnetar.managed_log.segments.chain import Chain
+from magnetar.managed_log.segments.span import Span
 from magnetar.managed_log.trimming import Trimmer
 from magnetar.metadata.model.records import (
     Segment,
@@ -39,7 +40,7 @@ class TieredReads:
         record = self._shard.record
         return record.start_offset > offset >= record.log_start
 
-    async def read(self, offset: int, *, max_bytes: int | None = None) -> list[StoredEntry]:
+    async def read(self, offset: int, *, max_bytes: int | None = None) -> Span:
         if not self._is_evicted(offset):
             try:
                 return await self._bookies.read(offset, max_bytes=max_bytes)
@@ -149,7 +150,7 @@ class LogArchive:
         """Returns whether a `fetch` of the offset has begun, and no caller has taken its result."""
         return self._is_evicted(offset) and self.offloader().reads.has_fetch(offset)
 
-    def fetch(self, offset: int, max_bytes: int | None = None) -> asyncio.Future[list[StoredEntry]]:
+    def fetch(self, offset: int, max_bytes: int | None = None) -> asyncio.Future[Span]:
         """Starts a background read of an offset that is only in the object store.
 
         Call this again for the result once the future is done.

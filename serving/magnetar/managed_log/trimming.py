@@ -27,7 +27,7 @@
 10. A merged segment loses its oldest part by the same rules, but keeps its ledger (`cutting/cuts.py`).
 """
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from functools import partial
 
@@ -44,7 +44,6 @@ from magnetar.managed_log.offloading import Header, after_trim, beginning_with, 
 from magnetar.managed_log.owned_shard import OwnedShard
 from magnetar.managed_log.partition_deletions import PartitionDeletions
 from magnetar.managed_log.segment_reads import SegmentReads
-from magnetar.managed_log.segments.cache import StoredEntry
 from magnetar.managed_log.segments.chain import Chain, PageNeeded, Trimmed, drop_oldest, trimmable_below
 from magnetar.managed_log.segments.retention import (
     DEFAULT_RULES,
@@ -54,6 +53,7 @@ from magnetar.managed_log.segments.retention import (
     droppable_below,
     look_again_us,
 )
+from magnetar.managed_log.segments.stored_entry import StoredEntry
 from magnetar.metadata.cluster.shards import ShardChange
 from magnetar.metadata.model.records import Archive, BookieState, LedgerRecord, Segment, ShardRecord, ShardState
 from magnetar.metadata.store import MetadataError, MetadataUnavailable
@@ -89,7 +89,7 @@ class Trimmer:
         cursors: CursorLedger,
         reads: SegmentReads,
         time_us: Callable[[], int],
-        read: Callable[[int], Awaitable[list[StoredEntry]]],
+        read: Callable[[int], Awaitable[Sequence[StoredEntry]]],
     ) -> None:
         self._shard = shard
         self._chain = chain

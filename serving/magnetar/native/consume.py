@@ -33,7 +33,7 @@ from magnetar.catalog.geo_roles import WrongRole
 from magnetar.managed_log.errors import LogReleased
 from magnetar.metadata.model.codec import start_position_from_message
 from magnetar.native.handshake import handshake, violation
-from magnetar.native.outbox import Outbox
+from magnetar.native.outbox import SLICES, Outbox
 from magnetar.native.parts import PARTS, BatchSlicer
 from magnetar.node.authorization import Resource, Rule
 from magnetar.node.rpc import GONE, RpcError, ServerStream, invalid_argument, parse, unavailable
@@ -138,8 +138,12 @@ class OpenConsumer:
         return self._session.holds_back(self.handle)
 
     def deliver(self, delivery: Deliver) -> None:
+        for one in (delivery,) if self._session.takes_slices and delivery.has_whole_batches else delivery.singly():
+            self._send(one)
+
+    def _send(self, delivery: Deliver) -> None:
         if self.source is not None:
-            if delivery.selection and self._session.takes_parts:
+            if not delivery.has_whole_batches and self._session.takes_parts:
                 stored_bytes = delivery.batch.size_bytes
                 delivery = self._session.slicer.narrow(self.source.shard.shard_id, delivery)
                 self.source.refund(stored_bytes - delivery.batch.size_bytes)
@@ -264,7 +268,7 @@ class ConsumeSession:
 
     def __init__(self, stream: ServerStream, broker: BrokerApi, slicer: BatchSlicer) -> None:
         self.slicer = slicer
-        self.takes_parts = False
+        self.takes_parts = self.takes_slices = False
         self.outbox = Outbox(self._wake_writer, self._capacity_changed)
         self.metrics = broker.metrics
         self._stream = stream
@@ -301,6 +305,7 @@ class ConsumeSession:
         if not frame.HasField("hello") or len(frame.ListFields()) != 1:
             raise violation("the first frame of a stream must contain only the hello message")
         self.takes_parts = PARTS in frame.hello.features
+        self.takes_slices = SLICES in frame.hello.features
         self._client = f"{frame.hello.name[:NAME_CHARACTERS_MAX]} {self._stream.peer}".strip()
         reply = broker_pb2.ConsumeResponse(hello=handshake(frame.hello, self._stream, self._broker))
         self._cluster = reply.hello.cluster

@@ -22,20 +22,25 @@ from enum import IntEnum
 
 from magnetar.native.parts import Part
 from magnetar.node.rpc import RpcError
-from magnetar.shard.dispatch.dispatcher import Deliver, LoadedRun
+from magnetar.shard.dispatch.dispatcher import Deliver
 from magnetar.shard.dispatch.flow import Watermarks
+from magnetar.shard.dispatch.loaded import Slice
 from magnetar.v1 import broker_pb2
 from magnetar.wire.framing import Pieces, bytes_fields, many_bytes_fields, message_field
+
+SLICES = "slices"
+"""The feature that a client names in its handshake if it accepts several batches in one delivery."""
 
 FRAME_BYTES_MAX = 1 << 20
 BUFFER_BYTES_MAX = 4 << 20
 ITEM_BYTES = 64
-"""Approximate size of a delivery without its batch, selection and counts."""
+"""Approximate size of a delivery for each of its batches, without the batch, selection and counts."""
 NUMBER_BYTES = 4
 """Approximate size of a number in a list."""
 ITEMS_PER_FRAME_MAX = 10_000
 _DELIVERIES_FIELD = 3
 _BATCH_FIELD = 5
+_BATCHES_FIELD = 680
 """Field numbers in ConsumeResponse and Delivery."""
 
 
@@ -250,41 +255,28 @@ def _delivery_bytes(delivery: Deliver) -> int:
     count in the batch's header. The broker does not verify that count, so the selection can be far larger than the
     batch.
     """
-    if isinstance(run := delivery.batch, LoadedRun):
-        return run.size_bytes + ITEM_BYTES * len(run.parts)
     numbers = len(delivery.redeliveries) + len(delivery.excused) + len(delivery.expired)
     if isinstance(delivery.batch, Part):
         numbers += len(delivery.batch.runs)
-    return len(delivery.batch.data) + len(delivery.selection) + NUMBER_BYTES * numbers + ITEM_BYTES
+    batch = delivery.batch
+    return batch.size_bytes + len(delivery.selection) + NUMBER_BYTES * numbers + ITEM_BYTES * len(batch.batches)
 
 
 def _delivery_field(handle: int, delivery: Deliver) -> Pieces:
     """Encodes a delivery as a field of ConsumeResponse."""
     batch = delivery.batch
-    if isinstance(batch, LoadedRun):
-        return _run_fields(handle, delivery.cursor_epoch, batch)
-    rest = broker_pb2.Delivery(
-        handle=handle,
-        cursor_epoch=delivery.cursor_epoch,
-        first_offset=batch.first_offset,
-        publish_time_us=batch.publish_time_us,
-        selection=delivery.selection,
-        redeliveries=delivery.redeliveries,
-    )
-    if isinstance(batch, Part):
-        rest.part.extend(batch.runs)
+    rest = broker_pb2.Delivery(handle=handle, cursor_epoch=delivery.cursor_epoch, first_offset=batch.first_offset)
     if delivery.redeliveries:
+        rest.redeliveries.extend(delivery.redeliveries)
         rest.excused.extend(delivery.excused)
         rest.expired.extend(delivery.expired)
-    return message_field(_DELIVERIES_FIELD, [rest.SerializeToString(), *bytes_fields(_BATCH_FIELD, [batch.data])])
-
-
-def _run_fields(handle: int, cursor_epoch: int, run: LoadedRun) -> Pieces:
-    """Encodes a delivery for each batch of the run. For small batches, protobuf's copies cost less than pieces."""
-    message = broker_pb2.Delivery(handle=handle, cursor_epoch=cursor_epoch)
-    encoded: list[bytes] = []
-    for part in run.parts:
-        message.first_offset, message.publish_time_us = part.first_offset, part.publish_time_us
-        message.batch = bytes(part.data)
-        encoded.append(message.SerializeToString())
-    return many_bytes_fields(_DELIVERIES_FIELD, encoded)
+    if isinstance(batch, Slice):
+        rest.first_offsets.extend(batch.first_offsets)
+        rest.publish_times_us.extend(batch.times)
+        data = many_bytes_fields(_BATCHES_FIELD, batch.batches)
+    else:
+        rest.publish_time_us, rest.selection = batch.publish_time_us, delivery.selection
+        if isinstance(batch, Part):
+            rest.part.extend(batch.runs)
+        data = bytes_fields(_BATCH_FIELD, [batch.data])
+    return message_field(_DELIVERIES_FIELD, [rest.SerializeToString(), *data])

@@ -16,7 +16,8 @@ from collections.abc import Sequence
 from itertools import accumulate
 
 from magnetar.runtime.sized_cache import SizedCache
-from magnetar.shard.dispatch.dispatcher import Deliver, LoadedBatch
+from magnetar.shard.dispatch.dispatcher import Deliver
+from magnetar.shard.dispatch.loaded import LoadedBatch
 from magnetar.wire import batch as batches
 from magnetar.wire import replicated, selection
 from magnetar.wire.batch import BatchHeader, MalformedBatch

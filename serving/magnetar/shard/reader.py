@@ -22,9 +22,10 @@ from magnetar.catalog.errors import RETRY_AFTER_MS, not_owner
 from magnetar.managed_log.errors import ArchiveDamaged, LogReleased, OffsetTrimmed, ReadFailed
 from magnetar.metadata.model.records import NOT_COMPACTED, Anchor, StartPosition
 from magnetar.node.rpc import RpcError, invalid_argument, unavailable
-from magnetar.shard.dispatch.dispatcher import CaughtUp, Deliver, EndReached, LoadedBatch, Notice
+from magnetar.shard.dispatch.dispatcher import CaughtUp, Deliver, EndReached, Notice
 from magnetar.shard.dispatch.dispatcher_task import DispatchTask
 from magnetar.shard.dispatch.flow import InvalidCredit, Pacer
+from magnetar.shard.dispatch.loaded import LoadedBatch
 from magnetar.shard.dispatch.stream import StreamDispatch
 from magnetar.shard.shard import ServedShard
 from magnetar.shard.subscriptions.subscription import Attached, ConsumerPort, Range, offset_of
@@ -191,10 +192,6 @@ class ShardReader:
     def pace(self, pacer: Pacer) -> None:
         """Subjects the deliveries to rate limits."""
         self._core.pace(_ONLY_CONSUMER, pacer)
-
-    def allow_runs(self) -> None:
-        """See `Dispatch.allow_runs`."""
-        self._core.allow_runs(_ONLY_CONSUMER)
 
     def keep_whole(self, is_unit: Callable[[LoadedBatch], bool]) -> None:
         """See `Dispatch.keep_whole`."""

@@ -22,8 +22,8 @@ from magnetar.managed_log.appender import PendingBatch, TaggedBatch
 from magnetar.managed_log.errors import LogReleased
 from magnetar.managed_log.log import ManagedLog
 from magnetar.managed_log.recovery import Inheritance
-from magnetar.managed_log.segments.cache import StoredEntry
 from magnetar.managed_log.segments.gaps import TaggedEntry
+from magnetar.managed_log.segments.stored_entry import StoredEntry
 from magnetar.metadata.model.records import LedgerRecord, Owner, ShardRecord, ShardState, TopicRecord
 from magnetar.node.rpc import RpcError, malformed, unavailable
 from magnetar.runtime.shielding import shield

@@ -186,3 +186,17 @@ def test_who_takes_many_together_gets_as_many_however_long_the_work_takes() -> N
     budget.delivered(500, 0)
     budget.taken(500, 0)
     assert budget.grant(130.0, at_once=5000) == (1000, 0), "its limit holds all the same"
+
+
+def test_a_message_is_found_in_a_joined_hold_or_in_its_own() -> None:
+    holds = Holds()
+    (joined := holds.joined(10, 3)).add_all()
+    assert (holds.joined_mask(11, 1), holds.holding(11, 11), holds.end_offset) == (b"\1", joined, 13)
+    joined.drop(0)
+    (own := holds.of(10, 1)).add_all()
+    assert (holds.joined_mask(10, 1), holds.holding(10, 10), holds.holding(10, 12)) == (b"", own, joined)
+    assert holds.ranges() == [(10, 13)]
+    joined.drop(1)
+    joined.drop(2)
+    holds.forget(joined)
+    assert (holds.ranges(), holds.holding(10, 12)) == ([(10, 11)], None)

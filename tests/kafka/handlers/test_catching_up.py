@@ -95,7 +95,9 @@ async def backlog(tmp_path, monkeypatch):
     monkeypatch.setattr("magnetar.broker.broker.ReadCache", lambda _: ReadCache(CACHE_BYTES))
     async with tiered_cluster(tmp_path) as cluster:
         backlog = Backlog(cluster)
-        monkeypatch.setattr(ReaderTask, "read", counted(ReaderTask.read, lambda all: sum(len(e.payload) for e in all)))
+        monkeypatch.setattr(
+            ReaderTask, "read_envelopes", counted(ReaderTask.read_envelopes, lambda all: sum(map(len, all)))
+        )
         monkeypatch.setattr(cluster.bucket, "read", counted(cluster.bucket.read, len))
         yield backlog
 

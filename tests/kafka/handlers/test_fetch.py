@@ -139,7 +139,8 @@ async def test_an_answer_has_whole_batches_and_at_least_one(reader, shard):
 
 async def test_others_are_served_while_a_client_gets_very_many_batches(reader, shard, monkeypatch):
     monkeypatch.setattr(partition_read, "BATCHES_AT_ONCE", 1)
-    for number in range(9):
+    monkeypatch.setattr("magnetar.managed_log.segments.span.SLICE_ROWS_MAX", 2)
+    for number in range(18):
         await reader.publish(record_batch([b"%d" % number]))
     turns = 0
 
@@ -150,7 +151,7 @@ async def test_others_are_served_while_a_client_gets_very_many_batches(reader, s
             await asyncio.sleep(0)
 
     running = asyncio.create_task(others())
-    assert len(await reader.read()) == 9
+    assert len(await reader.read()) == 18
     running.cancel()
     assert turns >= 9
 

@@ -7,25 +7,32 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from magnetar.managed_log.segments.cache import BATCH_BYTES_OVERHEAD, ENTRY_BYTES_OVERHEAD, ReadCache, StoredEntry
+from magnetar.managed_log.segments.cache import (
+    BATCH_BYTES_OVERHEAD,
+    ENTRY_BYTES_OVERHEAD,
+    SPAN_BYTES_OVERHEAD,
+    ReadCache,
+)
 from magnetar.managed_log.segments.entry_index import POINTS_MAX, EntryIndex
+from magnetar.managed_log.segments.span import Span
+from magnetar.managed_log.segments.stored_entry import StoredEntry
 from magnetar.wire.entry import EntryBatch
 
 
-def entry(first: int, count: int = 1, size: int = 100) -> StoredEntry:
-    return StoredEntry(first, first + count, 0, [EntryBatch(first, count, bytes(size))])
+def entry(first: int, count: int = 1, size: int = 100) -> Span:
+    return Span.of([StoredEntry(first, first + count, 0, [EntryBatch(first, count, bytes(size))])])
 
 
 def cost(entries: int, size: int = 100) -> int:
     return entries * (size + ENTRY_BYTES_OVERHEAD)
 
 
-def offsets(entries: list[StoredEntry]) -> list[int]:
-    return [e.first_offset for e in entries]
+def offsets(entries: Span | None) -> list[int]:
+    return [e.first_offset for e in entries or ()]
 
 
 def test_reading_history_does_not_evict_the_tail() -> None:
-    capacity = cost(8) + 8 * BATCH_BYTES_OVERHEAD
+    capacity = cost(8) + 8 * (BATCH_BYTES_OVERHEAD + SPAN_BYTES_OVERHEAD)
     cache = ReadCache(capacity, catch_up_part=0.5)
     for offset in range(100, 104):
         cache.put_appended(1, entry(offset))
@@ -44,7 +51,7 @@ def test_a_tail_of_small_batches_takes_about_the_memory_of_its_budget(batches) -
     try:
         for first in range(10**6, 10**6 + 5_000, batches):
             parts = [EntryBatch(offset, 1, bytes(100)) for offset in range(first, first + batches)]
-            cache.put_appended(1, StoredEntry(first, first + batches, 10**15 + first, parts))
+            cache.put_appended(1, Span.of([StoredEntry(first, first + batches, 10**15 + first, parts)]))
         used, _ = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
@@ -59,7 +66,7 @@ def test_a_read_runs_on_from_history_into_the_tail() -> None:
         cache.put_appended(1, entry(offset))
     assert offsets(cache.get(1, 1, 1 << 20)) == [1, 2, 3, 4, 5]
     assert offsets(cache.get(1, 1, 150)) == [1, 2]
-    assert cache.get(1, 0, 1 << 20) == cache.get(2, 1, 1 << 20) == []
+    assert cache.get(1, 0, 1 << 20) is cache.get(2, 1, 1 << 20) is None
 
 
 def test_an_entry_is_found_by_any_of_its_offsets() -> None:
@@ -81,7 +88,7 @@ def test_evicted_entries_free_their_memory_at_once() -> None:
     cache = ReadCache(cost(8), catch_up_part=0.5)
     payload = bytes(100)
     before = sys.getrefcount(payload)
-    cache.put_read(1, StoredEntry(0, 1, 0, [EntryBatch(0, 1, payload)]))
+    cache.put_read(1, Span.of([StoredEntry(0, 1, 0, [EntryBatch(0, 1, payload)])]))
     assert sys.getrefcount(payload) == before + 1
     for offset in range(1, 6):
         cache.put_read(1, entry(offset))
@@ -153,7 +160,7 @@ def test_the_index_stays_bounded_and_still_narrows() -> None:
 
 
 @given(st.lists(st.tuples(st.integers(0, 1), st.integers(0, 300), st.integers(0, 20), st.sampled_from([1, 1, 2]))))
-def test_groups_of_entries_stay_sorted_and_counted(reads: list[tuple[int, int, int, int]]) -> None:
+def test_overlapping_reads_stay_sorted_and_counted(reads: list[tuple[int, int, int, int]]) -> None:
     cache = ReadCache(cost(5 * 64), 1.0)
     region = cache._catch_up
     for shard_id, first, length, count in reads:
@@ -161,13 +168,15 @@ def test_groups_of_entries_stay_sorted_and_counted(reads: list[tuple[int, int, i
             cache.forget(shard_id)
             continue
         entries = [entry(first + at * count, count) for at in range(length)]
-        cache.put_read(shard_id, *entries)
-        assert cache.has(shard_id, entries[-1].first_offset) or cache.size_bytes > cost(4 * 64)
-        for run in region.runs.values():
-            offsets = [one.first_offset for one in run.entries[run.head :]]
-            assert offsets == run.first_offsets[run.head :] == sorted(set(offsets))
-        assert cache.size_bytes == cost(sum(len(run.entries) - run.head for run in region.runs.values()))
+        cache.put_read(shard_id, entries[0].followed_by(entries[1:]))
+        if cache.size_bytes < cost(4 * 64):
+            assert all(cache.get(shard_id, offset, 1 << 20) for offset in range(first, entries[-1].end_offset))
+        cached = [shard.spans[shard.head :] for shard in region.shards.values()]
+        for spans in cached:
+            for bounds in ([one.first_offset for one in spans], [one.end_offset for one in spans]):
+                assert bounds == sorted(set(bounds))
+        assert cache.size_bytes == cost(sum(len(one) for spans in cached for one in spans))
     for first in range(1000, 1400, 4):
-        cache.put_read(2, *map(entry, range(first, first + 4)))
-    assert (list(region.runs), len(region._groups), cache.size_bytes) == ([2], 80, cost(320))
-    assert [one.first_offset for one in cache.get(2, 1080, 1 << 20)] == list(range(1080, 1400))
+        cache.put_read(2, entry(first).followed_by(map(entry, range(first + 1, first + 4))))
+    assert (list(region.shards), cache.size_bytes) == ([2], cost(320))
+    assert offsets(cache.get(2, 1080, 1 << 20)) == list(range(1080, 1400))

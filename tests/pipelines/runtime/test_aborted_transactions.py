@@ -12,7 +12,8 @@ import pytest
 from magnetar.client import EARLIEST, LATEST
 from magnetar.client._tooling.admin import aborted_ranges
 from magnetar.client.sync import connect
-from magnetar.managed_log.segments.cache import StoredEntry
+from magnetar.managed_log.segments.span import Span
+from magnetar.managed_log.segments.stored_entry import StoredEntry
 from magnetar.pipelines import Pipeline, read_table, run_pipeline
 from magnetar.pipelines._runtime.runner import PipelineRun
 from magnetar.pipelines._state.changelog import is_running
@@ -239,7 +240,7 @@ async def test_a_row_that_no_bookie_has_is_missing_between_aborted_messages(numb
 
     async def with_accepted_loss(offset, **options):
         entry = (await read(offset, **options))[0]
-        return [StoredEntry(2, 3, entry.publish_time_us, ()) if offset == 2 else entry]
+        return Span.of([StoredEntry(2, 3, entry.publish_time_us, ()) if offset == 2 else entry])
 
     monkeypatch.setattr(numbers.log, "read", with_accepted_loss)
     await numbers.run(every, close_windows=True)

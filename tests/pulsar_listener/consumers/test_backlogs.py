@@ -1,4 +1,4 @@
-"""A backlog of single messages is read in runs: with little work for each, and with the same result as without."""
+"""A backlog of single messages is read in slices: with little work for each, and with the same result as without."""
 
 import asyncio
 import sys
@@ -11,10 +11,7 @@ import pytest
 
 from magnetar.bookie import reads
 from magnetar.client import EARLIEST, LATEST, Batching, connect
-from magnetar.kafka.partitions import reader as kafka_reader
-from magnetar.managed_log import segment_reads
-from magnetar.managed_log.segments import cache
-from magnetar.shard.dispatch.dispatcher import LoadedBatches
+from magnetar.managed_log.segments import span
 from testing.broker_world import PATIENCE_S, eventually
 from testing.kafka_reader import KafkaReader
 from testing.pulsar_consumers import EXCLUSIVE, SHARED, TOPIC, RawConsumer
@@ -71,7 +68,7 @@ async def test_a_kafka_backlog_costs_few_calls_for_each_entry(broker, native):
         found = await kafka.read(topic="t")
     assert [offset for offset, _ in found] == list(range(ENTRIES))
     assert total(calls, "bookies") == 0, calls
-    assert 0 < total(calls, *SERVERS) <= 3, calls
+    assert total(calls, *SERVERS) == 0, calls
 
 
 @pytest.mark.parametrize("kind", [EXCLUSIVE, SHARED])
@@ -90,21 +87,27 @@ TEST_CLIENT = {"FrameReader", "parse_frame", "_sized"}
 """The test's client decodes frames with these parts of the broker."""
 
 
-@pytest.mark.parametrize("method", ["stream_consumer", "queue_consumer"])
-async def test_a_native_backlog_costs_few_calls_for_each_entry(broker, native, method):
+@pytest.mark.parametrize(
+    ("method", "options", "serving_max"),
+    [
+        ("stream_consumer", {}, 0),
+        ("queue_consumer", {"prefetch": 2 * ENTRIES, "key_ordered": False}, 0),
+        ("queue_consumer", {"prefetch": 2 * ENTRIES, "key_ordered": True}, 2),
+    ],
+)
+async def test_a_native_backlog_costs_few_calls_for_each_entry(broker, native, method, options, serving_max):
     async with native.producer(TOPIC) as producer:
         for number in range(ENTRIES):
-            await producer.send(b"%d" % number)
+            await producer.send(b"%d" % number, key=str(number))
     empty_cache(broker)
-    options = {"prefetch": 2 * ENTRIES} if method == "queue_consumer" else {}
     with calls_for_each_entry() as calls:
         async with getattr(native, method)(TOPIC, subscription="s", start=EARLIEST, **options) as consumer:
             for number in range(ENTRIES):
                 message = await consumer.receive(PATIENCE_S)
                 assert message.payload == b"%d" % number
                 consumer.ack(message)
-    assert total(calls, "serving") <= 3, calls
-    assert 0 < total(calls, "client", *SERVERS) <= 80, calls
+    assert total(calls, "serving") <= serving_max, calls
+    assert 0 < total(calls, "client", *SERVERS) <= 30, calls
 
 
 class AbortError(Exception):
@@ -112,7 +115,7 @@ class AbortError(Exception):
 
 
 async def publish_mixed(rng, broker, native, pulsar):
-    """Publishes stretches of single messages with each protocol, and between them batches that end a run."""
+    """Publishes stretches of single messages with each protocol, and between them batches that end a slice."""
     kafka, sequence = KafkaReader(broker), 0
     async with native.producer(TOPIC, batching=Batching(max_messages=4)) as producer:
         for kind in rng.sample(["kafka", "pulsar", "native"] * 3, 9):
@@ -171,7 +174,9 @@ async def read_everything(broker, native, consume, name):
         *(pytest.param(n, 2 + n % 2, n % 3 == 0, marks=pytest.mark.long) for n in range(3, 9)),
     ],
 )
-async def test_a_mixed_backlog_is_the_same_without_runs(cluster, dial, monkeypatch, seed, ensemble_size, is_compacted):
+async def test_a_mixed_backlog_is_the_same_without_slices(
+    cluster, dial, monkeypatch, seed, ensemble_size, is_compacted
+):
     broker = await cluster.start_broker(
         pulsar_listen="127.0.0.1:0", ensemble_size=ensemble_size, write_quorum=2, ack_quorum=2
     )
@@ -190,15 +195,12 @@ async def test_a_mixed_backlog_is_the_same_without_runs(cluster, dial, monkeypat
 
         bulk = await read_everything(broker, native, subscribe, "bulk")
         monkeypatch.setattr(reads, "count_intact", lambda *_: 0)
-        monkeypatch.setattr(segment_reads, "split_plain", lambda *_: None)
-        monkeypatch.setattr(cache, "GROUP_ENTRIES_MAX", 1)
-        monkeypatch.setattr(kafka_reader, "leading_run", lambda *_: None)
-        monkeypatch.setattr(LoadedBatches, "run_at", lambda *_: None)
+        monkeypatch.setattr(span, "SLICE_ROWS_MAX", 1)
         monkeypatch.setattr("magnetar.client.message.decode_single", lambda _: None)
         assert await read_everything(broker, native, subscribe, "single") == bulk
 
 
-async def test_a_delayed_message_in_a_run_waits(broker, producer, consume):
+async def test_a_delayed_message_in_a_slice_waits(broker, producer, consume):
     for number in range(9):
         await producer.publish(b"%d" % number, number, deliver_at_ms=(1 << 44) * (number == 4))
     assert await (await consume(SHARED)).values(8) == [b"%d" % number for number in range(9) if number != 4]

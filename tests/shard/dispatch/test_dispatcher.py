@@ -12,20 +12,18 @@ from magnetar.managed_log.cursors.redeliveries import CursorRedelivery
 from magnetar.metadata.model.records import SubscriptionType
 from magnetar.shard.dispatch import flow, key_ordered, queue
 from magnetar.shard.dispatch.dispatcher import (
-    LOADED_BYTES_MAX,
     Activated,
     CaughtUp,
     Deliver,
     Dispatch,
     DispatchConsumer,
     Effect,
-    LoadedBatch,
-    LoadedBatches,
     Read,
     Waiting,
     WaitReason,
 )
 from magnetar.shard.dispatch.key_ordered import LOOK_AHEAD_PER_CONSUMER, KeyOrderedDispatch
+from magnetar.shard.dispatch.loaded import LOADED_BYTES_MAX, LoadedBatch, LoadedBatches
 from magnetar.shard.dispatch.offset_set import CHUNK, OffsetSet
 from magnetar.shard.dispatch.queue import QueueDispatch
 from magnetar.shard.dispatch.slot_assignment import CONSUMERS_MAX, GROUPS, Assignment, SlotIndex

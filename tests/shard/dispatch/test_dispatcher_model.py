@@ -17,14 +17,18 @@ from hypothesis.stateful import (
 
 from magnetar.managed_log.cursors.cursor import CursorTable
 from magnetar.managed_log.cursors.redeliveries import CursorRedelivery
+from magnetar.managed_log.segments.span import Span
+from magnetar.managed_log.segments.stored_entry import StoredEntry
 from magnetar.metadata.model.records import SubscriptionType
-from magnetar.shard.dispatch.dispatcher import CaughtUp, Deliver, LoadedBatch, Read
+from magnetar.shard.dispatch.dispatcher import CaughtUp, Deliver, Read
 from magnetar.shard.dispatch.key_ordered import KeyOrderedDispatch
+from magnetar.shard.dispatch.loaded import LoadedBatch, loaded_batches
 from magnetar.shard.dispatch.offset_set import CHUNK
 from magnetar.shard.dispatch.offset_set import indices as bit_indices
 from magnetar.shard.dispatch.queue import RANGE_IN_BITS_MAX, QueueDispatch
 from magnetar.shard.dispatch.stream import StreamDispatch
 from magnetar.wire.batch import Columns, encode_batch
+from magnetar.wire.entry import EntryBatch
 from magnetar.wire.selection import indices
 
 BEGIN = 40 * CHUNK - 7
@@ -38,6 +42,11 @@ def a_batch(first_offset: int, slots: list[int]) -> LoadedBatch:
         columns, producer_id=bytes(16), epoch=0, previous=-1, last=len(slots) - 1, slots=array("H", slots)
     )
     return LoadedBatch(first_offset, len(slots), data)
+
+
+def sliced(batches: list[LoadedBatch]) -> list[LoadedBatch]:
+    stored = [EntryBatch(one.first_offset, one.count, one.data) for one in batches]
+    return loaded_batches(Span.of([StoredEntry(stored[0].first_offset, stored[-1].end_offset, 0, stored)]))
 
 
 def every_fourth(batch: LoadedBatch) -> int:
@@ -297,9 +306,9 @@ class QueueMachine(RuleBasedStateMachine):
                 a_batch(b.first_offset, [self.slots[o] for o in range(b.first_offset, b.end_offset)])
                 for b in self.batches
                 if b.end_offset > read.offset
-            ][:2]
+            ]
             assert found, "requested an offset that is not stored"
-            self.core.loaded(read, found)
+            self.core.loaded(read, found[:2] if read.offset % 3 == 0 else sliced(found[:5]))
             self.core.check(self.end)
         was_drained = self.core.is_drained(self.end)
         effects = self.core.dispatch(self.end, size)
@@ -324,7 +333,7 @@ class QueueMachine(RuleBasedStateMachine):
         offsets = [first + index for index in indices(delivery.selection, delivery.batch.count)]
         assert delivery.messages == len(offsets) <= credit[0]
         credit[0] -= delivery.messages
-        credit[1] -= len(delivery.batch.data)
+        credit[1] -= delivery.batch.size_bytes
         counts = dict(zip(delivery.redeliveries[::2], delivery.redeliveries[1::2], strict=True))
         assert counts == {o - first: self.counts[o] for o in offsets if self.counts.get(o)}
         suspects = [offset for offset in offsets if self.is_suspect(offset)]
@@ -549,7 +558,7 @@ class StreamMachine(RuleBasedStateMachine):
         assert delivery.cursor_epoch == self.epoch
         assert min(self.credits[delivery.consumer]) > 0
         self.credits[delivery.consumer][0] -= delivery.messages
-        self.credits[delivery.consumer][1] -= len(delivery.batch.data)
+        self.credits[delivery.consumer][1] -= delivery.batch.size_bytes
         offsets = [delivery.batch.first_offset + index for index in indices(delivery.selection, delivery.batch.count)]
         assert not any(self.cursor.is_acked(offset) for offset in offsets)
         after = self.got[-1] + 1 if self.got else self.cursor.floor

@@ -5,7 +5,7 @@ from typing import cast
 
 from magnetar.managed_log.errors import OffsetTrimmed
 from magnetar.managed_log.log import ManagedLog
-from magnetar.managed_log.segments.cache import StoredEntry
+from magnetar.managed_log.segments.span import Span
 from magnetar.shard.dispatch.dispatcher_task import DispatchTask
 from magnetar.shard.dispatch.stream import StreamDispatch
 from magnetar.shard.reader import Unacknowledged
@@ -25,7 +25,7 @@ class TrimmedLog:
         self.on_end: list[object] = []
         self.reads = 0
 
-    async def read(self, offset: int, *, max_bytes: int, tail: bool) -> list[StoredEntry]:
+    async def read(self, offset: int, *, max_bytes: int, tail: bool) -> Span:
         self.reads += 1
         assert self.reads < 1000, "the task repeats a read without waiting"
         raise OffsetTrimmed(offset, START_OFFSET)

@@ -2,7 +2,7 @@
 
 import random
 
-from magnetar.shard.dispatch.dispatcher import LoadedBatch
+from magnetar.shard.dispatch.loaded import LoadedBatch
 from magnetar.shard.subscriptions.filtering import REMEMBERED_BYTES_MAX, ShardFilters
 from magnetar.wire.batch import Columns, encode_batch
 from magnetar.wire.filters import filter_of

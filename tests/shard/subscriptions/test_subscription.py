@@ -11,8 +11,9 @@ from magnetar.managed_log.cursors.cursor import CursorTable, InvalidAck
 from magnetar.managed_log.cursors.redeliveries import CursorRedelivery
 from magnetar.managed_log.errors import LogReleased, OffsetTrimmed, ReadFailed, Released
 from magnetar.managed_log.log import ManagedLog
-from magnetar.managed_log.segments.cache import StoredEntry
 from magnetar.managed_log.segments.retention import DEFAULT_RULES
+from magnetar.managed_log.segments.span import Span
+from magnetar.managed_log.segments.stored_entry import StoredEntry
 from magnetar.metadata.model.records import Anchor, AtOffset, AtTime, ShardRecord, ShardState, SubscriptionType
 from magnetar.node.rpc import RpcError
 from magnetar.shard.dispatch import dispatcher_task, redelivery
@@ -52,15 +53,15 @@ class ScriptedLog:
         self.stored = asyncio.get_running_loop().create_future()
         self.asked = asyncio.Event()
 
-    async def read(self, offset: int, *, max_bytes: int, tail: bool) -> list[StoredEntry]:
+    async def read(self, offset: int, *, max_bytes: int, tail: bool) -> Span:
         response: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.reads.append((offset, response))
         self.asked.set()
         await response
         first = offset // BATCH * BATCH
-        return [
+        return Span.of(
             StoredEntry(at, at + BATCH, 1, [EntryBatch(at, BATCH, DATA)]) for at in range(first, self.end_offset, BATCH)
-        ]
+        )
 
     async def read_is_asked(self) -> int:
         """The offset of the oldest read not yet answered."""
@@ -139,7 +140,10 @@ class FakeConsumer:
         pass
 
     def drop_deliveries(self) -> tuple[int, int]:
-        messages, size_bytes = sum(g.messages for g in self.deliveries), sum(len(g.batch.data) for g in self.deliveries)
+        messages, size_bytes = (
+            sum(g.messages for g in self.deliveries),
+            sum(g.batch.size_bytes for g in self.deliveries),
+        )
         self.deliveries.clear()
         return messages, size_bytes
 

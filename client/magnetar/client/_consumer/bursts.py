@@ -99,7 +99,7 @@ class Bursts:
 
     def join(self, message: Message) -> Burst | None:
         """Prefetches the messages after one that a quick application is about to get. Returns their burst, if any."""
-        if is_redelivery(message.batch) or not self.messages_max:
+        if is_redelivery(message._batch) or not self.messages_max:
             self.current.end_early()
             return None
         burst = self.refill()

@@ -326,7 +326,7 @@ class ConsumerCore(ConsumerStatus, ABC):
         """
         behind: dict[QueueFetcher, set[int]] = {}
         for message in messages:
-            batch, index, source = message.batch, message.index, message.batch.source
+            batch, index, source = message._batch, message._index, message._batch.source
             source.release(batch.part(index, index + 1))
             if self.key_ordered and isinstance(source, QueueFetcher):
                 behind.setdefault(source, set()).add(batch.slots[index])
@@ -368,6 +368,10 @@ class ConsumerCore(ConsumerStatus, ABC):
     def expect(self, messages: int) -> None:
         if not self.has_deadlines:
             self.receive_queue.chunk_messages = chunk_for(messages)
+
+    @property
+    def takes_joined(self) -> bool:
+        return self.receive_queue.takes_joined
 
     @property
     def wants_nothing(self) -> bool:

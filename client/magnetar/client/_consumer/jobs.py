@@ -185,7 +185,7 @@ class JobFeed:
             self._post_for(message, AckTimeoutFetcher.restart, window)
 
     def _post_for(self, message: Message, method: Callable[..., None], window: Window) -> None:
-        self._core.bursts.inbox.add((method, (message.batch.source, message.batch, message.index)), window)
+        self._core.bursts.inbox.add((method, (message._batch.source, message._batch, message._index)), window)
 
     # --- called in the event loop ---
 

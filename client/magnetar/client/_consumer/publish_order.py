@@ -75,6 +75,8 @@ class OrderedReceiveQueue(ReceiveQueue):
 
     __slots__ = ("_awaited", "order")
 
+    takes_joined = False
+
     def __init__(self, awaited: Callable[[], Iterable[int]]) -> None:
         super().__init__()
         self._awaited = awaited

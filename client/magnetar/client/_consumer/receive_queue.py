@@ -72,6 +72,9 @@ class ReceiveQueue:
         "messages",
     )
 
+    takes_joined = True
+    """Whether a batch may have messages with different publish times."""
+
     def __init__(self, chunk_messages: int = CHUNK_MESSAGES) -> None:
         self.messages: Iterator[Message] = iter(())
         self.fetched = deque[Message]()
@@ -139,16 +142,21 @@ class ReceiveQueue:
         made = list(self.messages)
         if made:
             first = made[0]
-            if self._current is first.batch:
+            if first._batch._is_joined:
+                self.messages = iter(made[1:])
+                return first.batch
+            if self._current is first._batch:
                 self.messages = iter(())
                 self._finish_current()
-                return first.batch.part(first.index)
+                return first._batch.part(first._index)
             part = _parts(made)[0]
             self.messages = iter(made[len(part) :])
             return part
         batch = self._advance()
         if batch is None:
             return None
+        if batch._is_joined:
+            return self._next_chunk(1)[0].batch
         start = self._at
         self._finish_current()
         return batch.part(start)
@@ -167,7 +175,7 @@ class ReceiveQueue:
         """Drops the batches and message objects that a seek has made stale."""
         self.fetched.extend(self.take_fetched())
         made = list(self.messages)
-        self.messages = iter(made if made and is_fresh(made[0].batch) else ())
+        self.messages = iter(made if made and is_fresh(made[0]._batch) else ())
         self._keep(is_fresh)
 
     def drop_from(self, source: BatchSource) -> None:
@@ -196,7 +204,7 @@ class ReceiveQueue:
 
     def prefetch(self, count: int) -> None:
         """Fills `fetched` up to `count` messages. Stops before a batch that is redelivered or cannot be decoded."""
-        if self._failure is not None or ((first := self.first_message) is not None and is_redelivery(first.batch)):
+        if self._failure is not None or ((first := self.first_message) is not None and is_redelivery(first._batch)):
             return
         missing = max(0, count - len(self.fetched))
         found = list(islice(self.messages, missing))
@@ -234,7 +242,7 @@ class ReceiveQueue:
         with suppress(IndexError):
             while True:
                 taken.appendleft(self.fetched.pop())
-        return [message for message in taken if is_fresh(message.batch)]
+        return [message for message in taken if is_fresh(message._batch)]
 
     def drop_all(self) -> list[MessageBatch]:
         """Empties the queue and returns its batches, so that a queue consumer can release them."""
@@ -349,9 +357,9 @@ class ReceiveQueue:
 
 def _parts(messages: Iterable[Message]) -> list[MessageBatch]:
     """Converts messages back into batches, leaving out any messages between them that were dropped."""
-    places = groupby(enumerate(messages), key=lambda place: (id(place[1].batch), place[1].index - place[0]))
+    places = groupby(enumerate(messages), key=lambda place: (id(place[1]._batch), place[1]._index - place[0]))
     parts = [[message for _, message in group] for _, group in places]
-    return [part[0].batch.part(part[0].index, part[-1].index + 1) for part in parts]
+    return [part[0]._batch.part(part[0]._index, part[-1]._index + 1) for part in parts]
 
 
 def is_fresh(batch: MessageBatch) -> bool:

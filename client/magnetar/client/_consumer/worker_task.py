@@ -244,7 +244,7 @@ class WorkerTask:
                 while self._workload.has_capacity and (message := self._core.receive_queue.next_created()):
                     if self._workload.took(message, slot_of(message)):
                         self._begin(message)
-                    elif isinstance(source := message.batch.source, AckTimeoutFetcher):
+                    elif isinstance(source := message._batch.source, AckTimeoutFetcher):
                         source.pause(message.batch, message.index)
 
     def _waiting_behind(self, slot: TopicSlot) -> list[Message]:
@@ -270,7 +270,7 @@ class WorkerTask:
 
     def _begin_waiting(self, message: Message | None) -> None:
         """Like `_begin`, for a message that has waited behind another. The caller holds the lock."""
-        while message is not None and not is_fresh(message.batch):
+        while message is not None and not is_fresh(message._batch):
             message = self._workload.succeeded(slot_of(message))
         if message is not None:
             self._feed.restart_timeout(message)

@@ -14,9 +14,11 @@ does not redeliver them. The client drops any that arrive anyway.
 Pure: this module does no I/O.
 """
 
+from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from math import ceil
+from operator import attrgetter
 from types import MappingProxyType
 
 from magnetar.client._core.completion import Completion
@@ -199,6 +201,9 @@ class ShardAcks:
         return groups
 
 
+_FIRST_OFFSET = attrgetter("first_offset")
+
+
 class Hold:
     """The messages of one stored batch that this consumer holds, as a mask with a 1 byte for each held message.
 
@@ -264,37 +269,78 @@ class Hold:
 
 
 class Holds:
-    """The messages that a queue consumer holds in one shard, by batch."""
+    """The messages that a queue consumer holds in one shard, by batch.
 
-    __slots__ = ("_by_offset",)
+    Single messages that arrived together share a *joined* hold. If one of them is delivered again, it gets a hold of
+    its own. No message is in two holds at a time.
+
+    Attributes:
+        end_offset: No hold reaches beyond this offset. Joined holds begin at or above it, so they never overlap.
+    """
+
+    __slots__ = ("_by_offset", "_joined", "end_offset")
 
     def __init__(self) -> None:
         self._by_offset: dict[int, Hold] = {}
+        self._joined: list[Hold] = []
+        self.end_offset = 0
 
     def __len__(self) -> int:
-        return sum(hold.left for hold in self._by_offset.values())
+        return sum(hold.left for hold in self._all())
 
-    def find(self, first_offset: int) -> Hold | None:
-        return self._by_offset.get(first_offset)
+    def holding(self, first_offset: int, offset: int) -> Hold | None:
+        """Returns the hold that has the message, which was delivered in a batch with this first offset."""
+        for hold in (self._by_offset.get(first_offset), self._by_offset.get(offset), self._joined_before(offset)):
+            if hold is not None and any(hold.mask[(at := offset - hold.first_offset) : at + 1]):
+                return hold
+        return None
 
     def of(self, first_offset: int, count: int) -> Hold:
         """Returns the hold of the batch that starts at this offset, and creates the hold if there is none."""
         hold = self._by_offset.get(first_offset)
         if hold is None or len(hold.mask) != count:
             hold = self._by_offset[first_offset] = Hold(first_offset, count)
+            self.end_offset = max(self.end_offset, first_offset + count)
         return hold
+
+    def joined(self, first_offset: int, count: int) -> Hold:
+        """Creates a joined hold."""
+        assert first_offset >= self.end_offset
+        self._joined.append(hold := Hold(first_offset, count))
+        self.end_offset = first_offset + count
+        return hold
+
+    def joined_mask(self, first_offset: int, count: int) -> bytes:
+        """Returns a mask of the stored batch's messages that a joined hold has, or b"" if there are none."""
+        hold = self._joined_before(first_offset) if first_offset < self.end_offset else None
+        mask = b"" if hold is None else bytes(hold.mask[(at := first_offset - hold.first_offset) : at + count])
+        return mask.ljust(count, b"\0") if 1 in mask else b""
 
     def forget(self, hold: Hold) -> None:
         """Drop the hold if no message is left in it."""
-        if hold.left == 0 and self._by_offset.get(hold.first_offset) is hold:
+        if hold.left:
+            return
+        if self._by_offset.get(hold.first_offset) is hold:
             del self._by_offset[hold.first_offset]
+        elif self._joined_before(hold.first_offset) is hold:
+            del self._joined[bisect_right(self._joined, hold.first_offset, key=_FIRST_OFFSET) - 1]
 
     def clear(self) -> None:
         self._by_offset.clear()
+        self._joined.clear()
+        self.end_offset = 0
 
     def ranges(self, also: Iterable[OffsetRange] = ()) -> list[OffsetRange]:
         """Returns all held offsets together with the ranges in `also`, as ascending and disjoint ranges."""
-        return merged([*(r for hold in self._by_offset.values() for r in hold.ranges()), *also])
+        return merged([*(r for hold in self._all() for r in hold.ranges()), *also])
+
+    def _all(self) -> list[Hold]:
+        return [*self._by_offset.values(), *self._joined]
+
+    def _joined_before(self, offset: int) -> Hold | None:
+        """Returns the last joined hold that begins at or before the offset."""
+        at = bisect_right(self._joined, offset, key=_FIRST_OFFSET)
+        return self._joined[at - 1] if at else None
 
 
 class CreditBudget:

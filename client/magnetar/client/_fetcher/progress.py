@@ -41,6 +41,7 @@ Pure: this module does no I/O.
 from collections.abc import Iterable, Mapping
 from enum import Enum
 from itertools import repeat
+from operator import gt
 from types import MappingProxyType
 from typing import Any, TypeAlias
 
@@ -123,6 +124,10 @@ class SubscriptionProgress:
     def _is_late(self) -> bool:
         """Whether the shard has yet to apply a seek that was made through other shards."""
         return self.times_sought < self._awaited
+
+    def may_join(self, first_offset: int) -> bool:
+        """Returns whether `delivered` accepts several stored batches from this offset on as one, with `joined`."""
+        return True
 
     def seek_above(self, times_sought: int) -> Void:
         """Records that the subscription has had at least this many seeks.
@@ -265,7 +270,14 @@ class StreamPosition(SubscriptionProgress):
         return self._restart(0)
 
     def delivered(
-        self, cursor_epoch: int, first_offset: int, count: int, chosen: bytes, *, redelivered: Mapping[int, int] = _NONE
+        self,
+        cursor_epoch: int,
+        first_offset: int,
+        count: int,
+        chosen: bytes,
+        *,
+        redelivered: Mapping[int, int] = _NONE,
+        joined: bool = False,
     ) -> NewMessages:
         """Handles a delivery of the messages `first_offset + i` for each `i` in `chosen`, from a batch of `count`."""
         if self._is_void(cursor_epoch):
@@ -434,7 +446,14 @@ class QueueHoldings(SubscriptionProgress):
         return self._void_all()
 
     def delivered(
-        self, cursor_epoch: int, first_offset: int, count: int, chosen: bytes, *, redelivered: Mapping[int, int] = _NONE
+        self,
+        cursor_epoch: int,
+        first_offset: int,
+        count: int,
+        chosen: bytes,
+        *,
+        redelivered: Mapping[int, int] = _NONE,
+        joined: bool = False,
     ) -> NewMessages:
         """Handles a delivery of the messages `first_offset + i` for each `i` in `chosen`, from a batch of `count`."""
         if self._is_void(cursor_epoch):
@@ -444,11 +463,14 @@ class QueueHoldings(SubscriptionProgress):
             self._epoch = cursor_epoch
             self._void_acks()
             void = self._void_all()
-        hold = self._holds.of(first_offset, count)
-        if not (chosen or redelivered or hold.left or hold.counts):
+        elsewhere = self._holds.joined_mask(first_offset, count)
+        hold = self._holds.joined(first_offset, count) if joined else self._holds.of(first_offset, count)
+        if not (chosen or redelivered or hold.left or hold.counts or elsewhere):
             hold.add_all()
             return selection.ALL, hold, void
         delivered = bytearray(selection.to_mask(chosen, count))
+        if elsewhere:
+            delivered = bytearray(map(gt, delivered, elsewhere))
         if redelivered and self.acks:
             for start, end in self.acks.unconfirmed_ranges():
                 low, high = max(0, start - first_offset), min(count, end - first_offset)
@@ -459,6 +481,9 @@ class QueueHoldings(SubscriptionProgress):
             self._holds.forget(hold)
             return None, None, void
         return selection.from_mask(added), hold, void
+
+    def may_join(self, first_offset: int) -> bool:
+        return first_offset >= self._holds.end_offset
 
     def _void_all(self) -> Void:
         self._holds.clear()
@@ -520,13 +545,13 @@ class QueueHoldings(SubscriptionProgress):
 
     def is_held(self, batch: MessageBatch, index: int) -> bool:
         """Returns whether any delivery attempt of the message is held."""
-        hold, place = self._holds.find(batch.first_offset), batch.indices[index]
-        return hold is not None and any(hold.mask[place : place + 1])
+        return self._holds.holding(batch.first_offset, batch.offsets[index]) is not None
 
     def release_any(self, batch: MessageBatch, index: int) -> None:
         """Like `release`, but also applies if a later delivery attempt of the message is held."""
-        hold, place = self._holds.find(batch.first_offset), batch.indices[index]  # It may differ from `batch.hold`.
-        if hold is not None and self.is_held(batch, index) and hold.drop(place, hold.counts.get(place, 0)):
+        offset = batch.offsets[index]
+        if (hold := self._holds.holding(batch.first_offset, offset)) is not None:  # It may differ from `batch.hold`.
+            hold.drop(place := offset - hold.first_offset, hold.counts.get(place, 0))
             self._holds.forget(hold)
 
     def release_batch(self, batch: MessageBatch) -> list[int]:
@@ -572,7 +597,14 @@ class ReaderPosition:
         return Void.NONE
 
     def delivered(
-        self, cursor_epoch: int, first_offset: int, count: int, chosen: bytes, *, redelivered: Mapping[int, int] = _NONE
+        self,
+        cursor_epoch: int,
+        first_offset: int,
+        count: int,
+        chosen: bytes,
+        *,
+        redelivered: Mapping[int, int] = _NONE,
+        joined: bool = False,
     ) -> NewMessages:
         """Handles a delivery. The epoch is ignored, because other clients cannot reposition a reader."""
         self.passed(first_offset)
@@ -583,6 +615,9 @@ class ReaderPosition:
             return _NOTHING
         self.next = first_offset + stop
         return _between(start, stop, count, chosen), None, Void.NONE
+
+    def may_join(self, first_offset: int) -> bool:
+        return True
 
     def passed(self, offset: int) -> None:
         """Records that everything below this offset has arrived or was lost."""

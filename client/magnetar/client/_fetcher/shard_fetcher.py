@@ -18,6 +18,7 @@ from magnetar.client._core.receivers import Receivers
 from magnetar.client._fetcher.ancestors import TakenEnd
 from magnetar.client._fetcher.assignment_task import AssignmentTask
 from magnetar.client._fetcher.dead_letter_producer import DeadLetters
+from magnetar.client._fetcher.joined_batch import JoinedBatch, StoredSingles, stretches
 from magnetar.client._fetcher.nacks import Backoff
 from magnetar.client._fetcher.progress import QueueHoldings, ReaderPosition, StreamPosition, Void
 from magnetar.client._transport.bootstrap import Brokers
@@ -30,7 +31,7 @@ from magnetar.client.message import Message, MessageBatch, SentPart
 from magnetar.client.positions import ShardPosition
 from magnetar.v1 import broker_pb2, metadata_pb2
 from magnetar.wire import selection
-from magnetar.wire.batch import COUNT_MAX, MalformedBatch, parse_header
+from magnetar.wire.batch import COUNT_MAX, MalformedBatch, count_of, parse_header
 from magnetar.wire.filters import Filter
 
 BROKEN_DELIVERIES_MAX = 2
@@ -75,6 +76,10 @@ class FetcherCore(Protocol):
 
     def note_other_filter(self, topic: str, where: Filter) -> None:
         """Is called when the broker reports that the subscription's filter is not the consumer's."""
+
+    @property
+    def takes_joined(self) -> bool:
+        """See `ReceiveQueue.takes_joined`."""
 
     @property
     def wants_nothing(self) -> bool:
@@ -320,21 +325,65 @@ class ShardFetcher(ShardLink[ConsumeStream]):
         self.wake()
 
     def delivered(self, delivery: broker_pb2.Delivery) -> None:
-        data, selected = delivery.batch, delivery.selection
         try:
-            header = parse_header(data)
-            count = selection.count_of(selected, header.count) if selected else header.count
-            sent = _sent_part(delivery.part, header.count) if delivery.part else None
+            if delivery.batches:
+                self._take_slice(delivery)
+            else:
+                self._take(delivery, delivery.batch, delivery.first_offset, delivery.publish_time_us)
         except (MalformedBatch, selection.InvalidSelection) as error:
             self._reopen(unavailable(f"a delivery was damaged: {error}"))
+
+    def _take_slice(self, delivery: broker_pb2.Delivery) -> None:
+        """Takes a delivery of several batches, and joins its single messages. Raises MalformedBatch."""
+        stream, within = self._stream, None
+        if delivery.redeliveries:
+            within = selection.numbers_within(delivery.redeliveries[:], delivery.excused[:], delivery.expired[:])
+
+        def about(offset: int, count: int) -> broker_pb2.Delivery:
+            if within is None:
+                return delivery
+            counts, excused, expired = within(offset - delivery.first_offset, count)
+            epoch = delivery.cursor_epoch
+            return broker_pb2.Delivery(cursor_epoch=epoch, redeliveries=counts, excused=excused, expired=expired)
+
+        number = self._number
+        for stored in stretches(delivery.first_offsets[:], delivery.publish_times_us[:], delivery.batches[:]):
+            if stored.singles and self._core.takes_joined and self._progress.may_join(stored.offsets[0]):
+                if self._stream is stream and self._number == number:
+                    self._take_joined(about(stored.offsets[0], stored.covered), stored)
+                continue
+            for offset, time_us, data in zip(stored.offsets, stored.times_us, stored.batches, strict=True):
+                if self._stream is stream and self._number == number:  # An earlier batch may have closed the handle.
+                    self._take(delivery if within is None else about(offset, count_of(data)), data, offset, time_us)
+
+    def _take_joined(self, delivery: broker_pb2.Delivery, stored: StoredSingles) -> None:
+        count, size_bytes, redelivered = len(stored.offsets), sum(map(len, stored.batches)), _counts(delivery)
+        self._note_delivered(count, size_bytes)
+        chosen, hold, void = self._progress.delivered(
+            delivery.cursor_epoch,
+            stored.offsets[0],
+            stored.covered,
+            stored.selected,
+            redelivered=redelivered,
+            joined=True,
+        )
+        self._forget(void)
+        if chosen is None:
+            self._free(count, size_bytes)
             return
+        batch = JoinedBatch(
+            self, stored, chosen=chosen, redeliveries=redelivered, generation=self.generation, hold=hold
+        )
+        self._pass_on(batch, count, delivery)
+
+    def _take(self, delivery: broker_pb2.Delivery, data: bytes, first_offset: int, publish_time_us: int) -> None:
+        """Takes one batch. Raises MalformedBatch or InvalidSelection."""
+        header, selected = parse_header(data), delivery.selection
+        count = selection.count_of(selected, header.count) if selected else header.count
+        sent = _sent_part(delivery.part, header.count) if delivery.part else None
         stored_count, selected = sent or (header.count, selected)
-        self._progressed()
-        self._delivered_all = False
-        self._credits.delivered(count, len(data))
-        counts = delivery.redeliveries
-        redelivered = dict(zip(counts[::2], counts[1::2], strict=False)) if counts else {}
-        first_offset = delivery.first_offset
+        self._note_delivered(count, len(data))
+        redelivered = _counts(delivery)
         chosen, hold, void = self._progress.delivered(
             delivery.cursor_epoch, first_offset, stored_count, selected, redelivered=redelivered
         )
@@ -348,14 +397,23 @@ class ShardFetcher(ShardLink[ConsumeStream]):
             data,
             header,
             first_offset=first_offset,
-            publish_time_us=delivery.publish_time_us,
+            publish_time_us=publish_time_us,
             chosen=chosen,
             redeliveries=redelivered,
             generation=self._progress.generation,
             hold=hold,
             sent=sent,
         )
-        if chosen and len(batch) < count:
+        self._pass_on(batch, count, delivery)
+
+    def _note_delivered(self, count: int, size_bytes: int) -> None:
+        self._progressed()
+        self._delivered_all = False
+        self._credits.delivered(count, size_bytes)
+
+    def _pass_on(self, batch: MessageBatch, count: int, delivery: broker_pb2.Delivery) -> None:
+        """Passes on the new ones of `count` delivered messages."""
+        if batch.chosen and len(batch) < count:
             self._free(count - len(batch), 0)
         batch.cursor_version = self.cursor_version
         self._arrived(batch, delivery)
@@ -691,6 +749,12 @@ class ReaderFetcher(ShardFetcher):
         start = self.start_position
         request.open_readers.add(handle=number, topic=self.topic, shard_id=self.shard_id, start=start)
         return 0
+
+
+def _counts(delivery: broker_pb2.Delivery) -> dict[int, int]:
+    """Returns the number of earlier deliveries of each redelivered message, by its index."""
+    counts = delivery.redeliveries
+    return dict(zip(counts[::2], counts[1::2], strict=False)) if counts else {}
 
 
 def _sent_part(runs: Sequence[int], count: int) -> SentPart:

@@ -87,7 +87,7 @@ UNREACHABLE_S = 0.1
 
 PROTOCOL_VERSION = 2
 CLIENT_NAME = "magnetar-python"
-FEATURES = ("elastic", "delivery", "kafka", "limits", "geo", "leases", "parts", "turns", "large-messages")
+FEATURES = ("elastic", "delivery", "kafka", "limits", "geo", "leases", "parts", "slices", "turns", "large-messages")
 """Brokers of 0.6.0 withhold each feature that a client does not name, and later ones refuse it without the last."""
 
 _REQUEST_BATCHES_FIELD = 3

@@ -13,8 +13,8 @@ from magnetar.broker.stats.shard_owners import ShardOwners
 from magnetar.catalog.errors import operation_refused, topic_name
 from magnetar.managed_log.compaction_round import BYTES_PER_S
 from magnetar.managed_log.log import ManagedLog
-from magnetar.managed_log.segments.cache import StoredEntry
 from magnetar.managed_log.segments.key_map import DIGEST_BYTES, keys_in, short_key
+from magnetar.managed_log.segments.stored_entry import StoredEntry
 from magnetar.node.authorization import Rule
 from magnetar.node.declarations import Changes, rpc
 from magnetar.node.rpc import Context, invalid_argument

@@ -32,8 +32,8 @@ from magnetar.catalog.topics import TopicCatalog
 from magnetar.managed_log.compaction_round import BYTES_PER_S
 from magnetar.managed_log.errors import CompactionBlocked, OffsetTrimmed, ReadFailed
 from magnetar.managed_log.owned_shard import LogRead
-from magnetar.managed_log.segments.cache import StoredEntry
 from magnetar.managed_log.segments.key_map import DIGEST_BYTES, short_key
+from magnetar.managed_log.segments.stored_entry import StoredEntry
 from magnetar.managed_log.segments.superseded import EDGES_MAX, with_superseded
 from magnetar.metadata.model.records import ShardRecord, TopicRecord
 from magnetar.metadata.store import MetadataError

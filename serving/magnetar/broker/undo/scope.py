@@ -10,7 +10,7 @@ from pyroaring import BitMap64
 
 from magnetar.broker.undo.backlog import offsets_between
 from magnetar.managed_log.segments.gaps import stored_entries
-from magnetar.shard.dispatch.dispatcher import LoadedBatch
+from magnetar.shard.dispatch.loaded import LoadedBatch
 from magnetar.shard.subscriptions.filtering import ShardFilters
 from magnetar.wire.filters import Filter
 

@@ -42,7 +42,7 @@ from magnetar.kafka.protocol.apis import KafkaConnection, Message
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.kafka.protocol.slices import in_slices
 from magnetar.managed_log.errors import LogError
-from magnetar.managed_log.segments.cache import StoredEntry
+from magnetar.managed_log.segments.stored_entry import StoredEntry
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
 from magnetar.metadata.model.access_records import AclOperation
 from magnetar.metadata.model.records import TopicRecord

@@ -19,7 +19,7 @@ from collections.abc import Iterable
 from magnetar.kafka.partitions.conversion import ConvertedBatches
 from magnetar.kafka.partitions.reader import PartitionRead
 from magnetar.kafka.protocol.errors import ErrorCode
-from magnetar.managed_log.segments.cache import StoredEntry
+from magnetar.managed_log.segments.span import Span
 
 READ_S = 5.0
 """The timeout for reading one partition from bookies."""
@@ -122,5 +122,5 @@ class _Filling:
             read.fail(ErrorCode.NOT_LEADER_OR_FOLLOWER)
 
 
-def _pending_cold_reads(reads: Iterable[PartitionRead]) -> list[asyncio.Future[list[StoredEntry]]]:
+def _pending_cold_reads(reads: Iterable[PartitionRead]) -> list[asyncio.Future[Span]]:
     return [read.cold_read for read in reads if read.cold_read is not None and not read.cold_read.done()]

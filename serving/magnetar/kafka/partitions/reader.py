@@ -5,27 +5,24 @@ The reader continues past offsets without messages to the next batch. `gaps.py` 
 
 import asyncio
 import math
-from bisect import bisect_left, bisect_right
-from itertools import chain
-from operator import attrgetter, itemgetter
+from bisect import bisect_right
 
 import structlog
 
 from magnetar.broker_api.log_view import LogView
 from magnetar.kafka.partitions.conversion import ConvertedBatches
 from magnetar.kafka.partitions.gaps import MARKERS_FROM, Gaps
-from magnetar.kafka.partitions.runs import leading_run
 from magnetar.kafka.protocol.apis import Message
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.managed_log.errors import ArchiveDamaged, LogError, OffsetTrimmed, TierUnavailable
-from magnetar.managed_log.segments.cache import StoredEntry
+from magnetar.managed_log.segments.span import EMPTY, Span
 from magnetar.metadata.model.leader_epochs import NO_EPOCHS, LeaderEpochs
 from magnetar.metadata.store import MetadataError
 from magnetar.node.rpc import RpcError
 from magnetar.shard.shard import ServedShard
-from magnetar.wire.batch import MalformedBatch, kafka_records_of, only_subscription
+from magnetar.wire.batch import KAFKA_BODY_AT, MalformedBatch, count_kafka_batches, kafka_records_of, only_subscription
 from magnetar.wire.entry import EntryBatch
-from magnetar.wire.kafka_records import gap_marker, in_epoch, placed
+from magnetar.wire.kafka_records import all_placed, gap_marker, in_epoch, placed
 
 NO_OFFSET = -1
 BATCHES_AT_ONCE = 50
@@ -33,9 +30,8 @@ BATCHES_AT_ONCE = 50
 
 Producers that send single messages can fill a response with tens of thousands of batches.
 """
-RUN_BATCHES_MIN = 16
-RUN_BATCHES_MAX = 1000
-"""The number of batches that the reader adds in bulk before it yields to the event loop."""
+STORED_PER_BATCH = 20
+"""This many batches of a slice that need no conversion take as long to add as one other batch."""
 GAP_READS_MAX = 32
 """The number of reads with which the reader looks for the batch after a gap."""
 GAP_READ_BYTES = 1 << 20
@@ -43,9 +39,6 @@ GAP_S = 1.0
 """The time after which such a search starts no further read."""
 
 log = structlog.get_logger("magnetar.kafka")
-
-_BATCHES = attrgetter("batches")
-_END_OFFSET = attrgetter("end_offset")
 
 
 class PartitionRead:
@@ -94,7 +87,7 @@ class PartitionRead:
         else:
             self._view, self.shard = LogView(shard, uncommitted), shard
         self.is_full = False
-        self.cold_read: asyncio.Future[list[StoredEntry]] | None = None
+        self.cold_read: asyncio.Future[Span] | None = None
         self.reads_ahead = True
         self._size_bytes_max = size_bytes_max
         self._stored_bytes = 0
@@ -206,70 +199,83 @@ class PartitionRead:
         loop = asyncio.get_running_loop()
         due_s = loop.time() + GAP_S
         for _ in range(GAP_READS_MAX):
-            entries = await self._entries(shard, read_bytes)
-            for entry in await self._add_runs(entries):
-                if not await self._add_entry(shard, entry, converted):
-                    self.is_full = True
-                    return
-            if self._pieces or not entries or loop.time() >= due_s:
+            span = await self._span(shard, read_bytes)
+            if not await self._add_span(shard, span, converted):
+                self.is_full = True
+                return
+            if self._pieces or not span or loop.time() >= due_s:
                 return
             self.next_offset = Gaps(self._view).note(self._sent_to, self.next_offset).stop
             read_bytes = max(read_bytes, GAP_READ_BYTES)
 
-    async def _entries(self, shard: ServedShard, read_bytes: int) -> list[StoredEntry]:
-        """Returns the next entries, or [] while they are being read from the object store."""
+    async def _span(self, shard: ServedShard, read_bytes: int) -> Span:
+        """Returns the next entries, or none while they are being read from the object store."""
         archive, offset = shard.log.archive, self.next_offset
         if archive.is_cold(offset) or (not self.reads_ahead and archive.has_fetch(offset)):
             self.cold_read = archive.fetch(offset, None if self.reads_ahead else read_bytes)
-            return self.cold_read.result() if self.cold_read.done() else []
+            return self.cold_read.result() if self.cold_read.done() else EMPTY
         return await self._view.read(offset, read_bytes, reads_ahead=self.reads_ahead)
 
-    async def _add_runs(self, entries: list[StoredEntry]) -> list[StoredEntry]:
-        """Adds the leading batches that can be added in bulk, and returns the entries that may have further ones."""
-        batches = list(chain.from_iterable(map(_BATCHES, entries)))
-        if len(batches) < RUN_BATCHES_MIN:
-            return entries
-        at = bisect_left(batches, self.next_offset, key=itemgetter(0))
-        while some := batches[at : at + RUN_BATCHES_MAX]:
-            room_bytes, room_messages = self._limit_bytes - self.size_bytes, self.messages_max - self.messages
-            if (run := leading_run(some, self.next_offset, room_bytes, room_messages, self._epochs)) is None:
-                break
-            self._add((run.records,), self.next_offset + run.messages)
-            self._joined = len(self._pieces)
-            self.messages += run.messages
-            self._stored_bytes += run.stored_bytes
-            at += run.batches
-            await asyncio.sleep(0)
-        return entries[bisect_right(entries, self.next_offset, key=_END_OFFSET) :]
+    async def _add_span(self, shard: ServedShard, span: Span, converted: ConvertedBatches) -> bool:
+        """Adds the batches from the next offset on. Returns False if a batch did not fit."""
+        for rows in span.slices(span.row_at(self.next_offset)):
+            row = rows.start
+            while row < rows.stop:
+                stored = self._add_stored(span, row, rows.stop) if row + 1 < rows.stop else 0
+                if not stored and span.batches[row] and not await self._add_batch(shard, span, row, converted):
+                    return False
+                row += stored or 1
+                if self.next_offset < span.bounds[row]:
+                    self.next_offset, self._gap_time_us = span.bounds[row], span.times[row - 1]
+                self._batches += 1 + stored // STORED_PER_BATCH
+                if self._batches >= BATCHES_AT_ONCE:
+                    if len(self._pieces) > self._joined + 1:
+                        self._pieces[self._joined :] = [b"".join(self._pieces[self._joined :])]
+                    self._batches, self._joined = 0, len(self._pieces)
+                    await asyncio.sleep(0)
+        return True
 
-    async def _add_entry(self, shard: ServedShard, entry: StoredEntry, converted: ConvertedBatches) -> bool:
-        """Adds the batches of the entry. Returns False if a batch did not fit."""
+    def _add_stored(self, span: Span, start: int, stop: int) -> int:
+        """Adds the first rows of a slice that need no conversion, fit, and have one leader epoch, as one piece.
+
+        Returns their number.
+        """
+        if not (count := count_kafka_batches(span.batches[start:stop])):
+            return 0
+        bounds, totals, offset = span.bounds, span.totals, span.bounds[start]
+        next_epochs = (first for _, first in self._epochs.starts if first > offset)
+        end_max = min([offset + self.messages_max - self.messages, *next_epochs])
+        stop = bisect_right(bounds, end_max, start + 1, start + count + 1) - 1
+        total_max = totals[start] - start * KAFKA_BODY_AT + self._limit_bytes - self.size_bytes
+        stop = start + bisect_right(range(start + 1, stop + 1), total_max, key=lambda n: totals[n] - n * KAFKA_BODY_AT)
+        if stop > start:
+            records = all_placed(span.batches[start:stop], KAFKA_BODY_AT, bounds[start:stop], self._epochs.at(offset))
+            self._add((records,), bounds[stop])
+            self._joined = len(self._pieces)
+            self.messages += bounds[stop] - offset
+            self._stored_bytes += totals[stop] - totals[start]
+        return stop - start
+
+    async def _add_batch(self, shard: ServedShard, span: Span, row: int, converted: ConvertedBatches) -> bool:
+        """Adds the batch of a row, unless the client must not get it. Returns False if it did not fit."""
         pieces: tuple[bytes | memoryview, ...]
-        is_compacted = shard.log.keeping.compaction is not None
-        for batch in entry.batches:
-            end_offset = batch.present_end if batch.present else batch.end_offset
-            if end_offset <= self.next_offset or (is_compacted and only_subscription(batch.batch, batch.count)):
-                continue
-            if self.messages >= self.messages_max:
-                return False
-            epoch = self._epochs.at(end_offset - 1)
-            if (records := _stored_records(batch)) is not None:
-                pieces = placed(records, batch.first_offset, epoch)
-            elif self._is_too_large(batch, converted.growth(shard.topic)):
-                return False
-            else:
-                pieces = (await converted.records(shard.shard_id, batch, entry.publish_time_us, epoch),)
-            if not self._add(pieces, end_offset):
-                return False
-            self.messages += batch.count
-            self._stored_bytes += len(batch.batch)
-            self._batches += 1
-            if self._batches % BATCHES_AT_ONCE == 0:
-                self._pieces[self._joined :] = [b"".join(self._pieces[self._joined :])]
-                self._joined = len(self._pieces)
-                await asyncio.sleep(0)
-        if self.next_offset < entry.end_offset:
-            self.next_offset, self._gap_time_us = entry.end_offset, entry.publish_time_us
+        batch, is_compacted = span.batch(row), shard.log.keeping.compaction is not None
+        end_offset = batch.present_end if batch.present else batch.end_offset
+        if end_offset <= self.next_offset or (is_compacted and only_subscription(batch.batch, batch.count)):
+            return True
+        if self.messages >= self.messages_max:
+            return False
+        epoch = self._epochs.at(end_offset - 1)
+        if (records := _stored_records(batch)) is not None:
+            pieces = placed(records, batch.first_offset, epoch)
+        elif self._is_too_large(batch, converted.growth(shard.topic)):
+            return False
+        else:
+            pieces = (await converted.records(shard.shard_id, batch, span.times[row], epoch),)
+        if not self._add(pieces, end_offset):
+            return False
+        self.messages += batch.count
+        self._stored_bytes += len(batch.batch)
         return True
 
     def _is_too_large(self, batch: EntryBatch, growth: float) -> bool:

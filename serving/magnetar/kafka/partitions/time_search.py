@@ -23,7 +23,7 @@ import structlog
 
 from magnetar.broker_api.log_view import LogView
 from magnetar.kafka.partitions.time_index import TimeIndex, TimeSpan
-from magnetar.managed_log.segments.cache import StoredEntry
+from magnetar.managed_log.segments.stored_entry import StoredEntry
 from magnetar.managed_log.segments.timestamps import batch_timestamps
 from magnetar.metadata.model.records import Segment
 from magnetar.wire.kafka_records import NO_TIMESTAMP

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 
 from pyroaring import BitMap64
 
-from magnetar.managed_log.segments.cache import StoredEntry
+from magnetar.managed_log.segments.stored_entry import StoredEntry
 from magnetar.wire import envelope, selection
 from magnetar.wire.entry import (
     EntryBatch,

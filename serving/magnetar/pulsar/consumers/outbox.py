@@ -21,7 +21,8 @@ from magnetar.pulsar import ids
 from magnetar.pulsar.consumers.acks import size_of
 from magnetar.pulsar.protocol.client import PulsarClient
 from magnetar.pulsar.translation.outward import Outgoing, UnbatchedSends
-from magnetar.shard.dispatch.dispatcher import Deliver, LoadedBatch, LoadedRun
+from magnetar.shard.dispatch.dispatcher import Deliver
+from magnetar.shard.dispatch.loaded import LoadedBatch, Slice
 from magnetar.shard.shard import ServedShard
 from magnetar.wire import selection
 from magnetar.wire.batch import MalformedBatch
@@ -96,38 +97,36 @@ class Outbox:
         return self._chunks_task is not None
 
     def add(self, delivery: Deliver) -> None:
-        if not isinstance(delivery.batch, LoadedRun):
-            self._waiting.append(delivery)
-        elif self._waiting or self.sought_to or not self._client.is_writable:
-            self._waiting += delivery.singly()
-        else:
-            self._send_run(delivery, delivery.batch)
+        self._waiting.append(delivery)
         self.flush()
 
-    def _send_run(self, delivery: Deliver, run: LoadedRun) -> None:
-        """Sends the leading unbatched messages of a run, which do not grow much, and lets the other batches wait."""
+    def _send_unbatched(self, delivery: Deliver) -> list[Deliver]:
+        """Sends the leading unbatched messages of a slice, which do not grow much. Returns the other batches singly."""
         content_of, sizes = UnbatchedSends(self._client.frame_bytes_max).content, self.sizes
-        frames: list[bytes] = []
-        for part in run.parts:
-            if (content := content_of(part.data)) is None:
-                self._waiting += delivery.singly()[len(frames) :]
+        batch, attempts, frames = delivery.batch, _failed_attempts(delivery), list[bytes]()
+        for offset, data in () if self.sought_to else zip(batch.first_offsets, batch.batches, strict=True):
+            if (content := content_of(data)) is None:
                 break
-            frames.append(self._frame(ids.whole_entry(part.first_offset), 0, content))
-            sizes[part.first_offset] = 1
-        if not frames:
-            return
-        while len(sizes) > SIZES_MAX:
-            sizes.popitem(last=False)
-        sent = LoadedRun(run.parts[: len(frames)], 0)
-        if sent.end_offset >= self.sent_to:
-            self.sent_to, self.last_entry = sent.end_offset, self._id.entry
-        self._client.write(b"".join(frames))
-        self._recipient.sent(delivery._replace(batch=sent, messages=sent.count))
+            frames.append(self._frame(ids.whole_entry(offset), attempts.get(offset - batch.first_offset, 0), content))
+            sizes[offset] = 1
+        if frames:
+            while len(sizes) > SIZES_MAX:
+                sizes.popitem(last=False)
+            if (end := batch.first_offsets[len(frames) - 1] + 1) >= self.sent_to:
+                self.sent_to, self.last_entry = end, self._id.entry
+            self._client.write(b"".join(frames))
+        each = [delivery] if len(frames) == len(batch.batches) else delivery.singly()
+        for one in each[: len(frames)]:
+            self._recipient.sent(one)
+        return each[len(frames) :]
 
     def flush(self) -> None:
         self._writable.set()
         while self._waiting and self._client.is_writable and self._chunks_task is None:
             delivery = self._waiting[0]
+            if isinstance(delivery.batch, Slice):
+                self._waiting.extendleft(reversed(self._send_unbatched(self._waiting.popleft())))
+                continue
             index, chunks = chunk_place(delivery.batch.data) if delivery.batch.count == 1 else (0, 0)
             if chunks and not index:
                 self._chunks_task = asyncio.create_task(self._send_chunked(delivery, chunks), name="send chunks")
@@ -145,7 +144,7 @@ class Outbox:
 
     def drop(self) -> tuple[int, int]:
         """Drops the waiting deliveries. Returns their number of messages and the size of their batches."""
-        dropped = sum(one.messages for one in self._waiting), sum(len(one.batch.data) for one in self._waiting)
+        dropped = sum(one.messages for one in self._waiting), sum(one.batch.size_bytes for one in self._waiting)
         self._waiting.clear()
         if self._chunks_task is not None:
             self._chunks_task.cancel()

@@ -10,7 +10,7 @@ from magnetar.metadata.model.records import Anchor, AtOffset, TopicRecord
 from magnetar.pulsar import ids
 from magnetar.pulsar.consumers import acks
 from magnetar.pulsar.protocol.errors import ErrorCode, Refusal
-from magnetar.shard.dispatch.dispatcher import LoadedBatch
+from magnetar.shard.dispatch.loaded import LoadedBatch
 from magnetar.shard.dispatch.offset_set import ones
 from magnetar.shard.shard import ServedShard
 from magnetar.wire.batch import only_subscription

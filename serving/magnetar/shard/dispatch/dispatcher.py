@@ -34,30 +34,23 @@ A dispatcher does not unpack batches, which may be compressed. To deliver some m
 batch with a *selection*: a bitmap of the messages that are meant for this consumer. Several deliveries can thus need
 the same batch, so `LoadedBatches` caches batches, up to a limit in bytes.
 
-Consecutive small batches that go to one consumer whole and for the first time are delivered as one `LoadedRun`. The
-consumer receives exactly what it would receive batch by batch.
+Consecutive small batches are loaded, examined and delivered together, as one `Slice` (see `loaded.py`).
 
 Pure: this module does no I/O.
 """
 
-from array import array
-from bisect import bisect_right, insort
 from collections.abc import Callable, Iterable, Sequence
 from enum import Enum
 from typing import NamedTuple, Protocol
 
 from magnetar.shard.dispatch.flow import Credits, Pacer, Unpaced
 from magnetar.shard.dispatch.gate import Gate
+from magnetar.shard.dispatch.loaded import LoadedBatch, LoadedBatches, Restriction, Slice
 from magnetar.shard.dispatch.offset_set import OffsetSet, lowest, ones
-
-LOADED_BYTES_MAX = 4 << 20
-"""Maximum bytes of batches that a dispatcher keeps between passes. The result of the last read is always kept."""
+from magnetar.wire.selection import numbers_within
 
 DISPATCH_BYTES_MAX = 1 << 20
 """Maximum bytes of batches that one pass delivers. The last batch of a pass may exceed this limit."""
-
-RUN_BATCHES_MIN = 3
-RUN_BYTES_MAX = 256 << 10
 
 
 class CursorView(Protocol):
@@ -76,59 +69,8 @@ class CursorView(Protocol):
         """Returns a selection of the unacknowledged offsets in the range, or None if all are acknowledged."""
 
 
-class LoadedBatch:
-    """A batch that was read from the log, with the messages from `first_offset` to `end_offset - 1`.
-
-    Attributes:
-        slots: The slot (key hash) of each message. Only a key-ordered dispatcher sets this and the next two attributes.
-        owners: For each message, the index of the consumer that its slot is assigned to.
-        owners_of: The version of the slot assignment from which `owners` was computed.
-        refused: The last restriction that was applied to the batch, and its result.
-    """
-
-    __slots__ = (
-        "count", "data", "end_offset", "first_offset", "owners", "owners_of", "publish_time_us", "refused",
-        "size_bytes", "slots",
-    )  # fmt: skip
-
-    def __init__(self, first_offset: int, count: int, data: bytes | memoryview, publish_time_us: int = 0) -> None:
-        self.first_offset = first_offset
-        self.count = count
-        self.end_offset = first_offset + count
-        self.data = data
-        self.size_bytes = len(data)
-        self.publish_time_us = publish_time_us
-        self.slots: array[int] | None = None
-        self.owners = b""
-        self.owners_of = -1
-        self.refused: tuple[Restriction, int] | None = None
-
-    @property
-    def message_bytes(self) -> float:
-        """The average stored size of a message."""
-        return self.size_bytes / self.count
-
-    def __repr__(self) -> str:
-        return f"LoadedBatch({self.first_offset}..{self.end_offset})"
-
-
-class LoadedRun(LoadedBatch):
-    """Consecutive batches that are dispatched like one batch. Only its `parts` have data and publish times."""
-
-    __slots__ = ("parts",)
-
-    def __init__(self, parts: list[LoadedBatch], size_bytes: int) -> None:
-        super().__init__(parts[0].first_offset, parts[-1].end_offset - parts[0].first_offset, b"")
-        self.parts = parts
-        self.size_bytes = size_bytes
-
-
-Restriction = Callable[[LoadedBatch], int]
-"""Returns a bit set of the batch's messages that a consumer must not receive."""
-
-
 class Deliver(NamedTuple):
-    """Effect: send the selected messages of the batch to the consumer.
+    """Effect: send the selected messages of the batch to the consumer. Each batch of a slice has some of them.
 
     `redeliveries` holds pairs of a message index and that message's number of earlier deliveries. `excused` and
     `expired` are as in the protocol's `Delivery`.
@@ -143,10 +85,29 @@ class Deliver(NamedTuple):
     excused: tuple[int, ...] = ()
     expired: tuple[int, ...] = ()
 
+    @property
+    def has_whole_batches(self) -> bool:
+        return not self.selection or (isinstance(self.batch, Slice) and sum(self.batch.counts) == self.messages)
+
     def singly(self) -> list[Deliver]:
-        """Returns a delivery for each batch of a run."""
-        assert isinstance(self.batch, LoadedRun)
-        return [Deliver(self.consumer, self.cursor_epoch, part, b"", part.count) for part in self.batch.parts]
+        """Returns a delivery for each stored batch."""
+        if not isinstance(self.batch, Slice):
+            return [self]
+        consumer, epoch, found = self.consumer, self.cursor_epoch, []
+        if self.has_whole_batches and not self.redeliveries:
+            return [Deliver(consumer, epoch, one, b"", one.count) for one in self.batch.each()]
+        selected = int.from_bytes(self.selection, "little") or ones(self.batch.count)
+        within = numbers_within(self.redeliveries, self.excused, self.expired)
+        for one in self.batch.each():
+            start = one.first_offset - self.batch.first_offset
+            bits = selected >> start & ones(one.count)
+            numbers = within(start, one.count)
+            found.append(Deliver(consumer, epoch, one, _selection(one, bits), bits.bit_count(), *numbers))
+        return found
+
+
+def _selection(batch: LoadedBatch, bits: int) -> bytes:
+    return b"" if bits.bit_count() == batch.count else bits.to_bytes((batch.count + 7) >> 3, "little")
 
 
 class Read(NamedTuple):
@@ -253,85 +214,6 @@ class Waiting(NamedTuple):
     number: int = 0
 
 
-class LoadedBatches:
-    """A cache of batches by offset.
-
-    Above LOADED_BYTES_MAX the oldest batches are dropped, but never the batches of the most recent read.
-    """
-
-    __slots__ = ("_batches", "_firsts", "size_bytes")
-
-    def __init__(self) -> None:
-        self._batches: dict[int, LoadedBatch] = {}
-        self._firsts: list[int] = []
-        self.size_bytes = 0
-
-    def __len__(self) -> int:
-        return len(self._batches)
-
-    def find(self, offset: int) -> LoadedBatch | None:
-        """Returns the batch that contains this offset, or None if that batch is not loaded."""
-        at = bisect_right(self._firsts, offset) - 1
-        if at < 0:
-            return None
-        batch = self._batches[self._firsts[at]]
-        return batch if offset < batch.end_offset else None
-
-    def load(self, batches: Iterable[LoadedBatch]) -> None:
-        kept = []
-        for batch in batches:
-            if batch.first_offset not in self._batches:
-                insort(self._firsts, batch.first_offset)
-                self.size_bytes += batch.size_bytes
-            kept.append(self._batches.pop(batch.first_offset, batch))
-        capacity = LOADED_BYTES_MAX - sum([batch.size_bytes for batch in kept])
-        old_bytes = self.size_bytes - (LOADED_BYTES_MAX - capacity)
-        while self._batches and old_bytes > max(0, capacity):
-            oldest = next(iter(self._batches.values()))
-            old_bytes -= len(oldest.data)
-            self.discard(oldest)
-        for batch in kept:
-            self._batches[batch.first_offset] = batch
-
-    def discard(self, batch: LoadedBatch) -> None:
-        if self._batches.pop(batch.first_offset, None) is not None:
-            del self._firsts[bisect_right(self._firsts, batch.first_offset) - 1]
-            self.size_bytes -= len(batch.data)
-
-    def run_at(self, offset: int, end_offset: int, bytes_max: int) -> LoadedRun | None:
-        """Returns the consecutive batches from exactly this offset on that fit the limits, unless they are too few."""
-        parts: list[LoadedBatch] = []
-        size_bytes, batch_at = 0, self._batches.get
-        while (batch := batch_at(offset)) is not None:
-            offset = batch.end_offset
-            if offset > end_offset or size_bytes + batch.size_bytes > bytes_max:
-                break
-            size_bytes += batch.size_bytes
-            parts.append(batch)
-        return LoadedRun(parts, size_bytes) if len(parts) >= RUN_BATCHES_MIN else None
-
-    def discard_run(self, run: LoadedRun) -> None:
-        at = bisect_right(self._firsts, run.first_offset) - 1
-        end = at + len(run.parts)
-        if self._firsts[end - 1] != run.parts[-1].first_offset:  # Compaction has left overlapping batches.
-            for part in run.parts:
-                self.discard(part)
-            return
-        for part in run.parts:
-            del self._batches[part.first_offset]
-        del self._firsts[at:end]
-        self.size_bytes -= run.size_bytes
-
-    def clear(self) -> None:
-        self._batches.clear()
-        self._firsts.clear()
-        self.size_bytes = 0
-
-    def check(self) -> None:
-        assert self._firsts == sorted(self._batches)
-        assert self.size_bytes == sum(len(batch.data) for batch in self._batches.values())
-
-
 class DispatchConsumer:
     """The state of one attached consumer.
 
@@ -347,7 +229,6 @@ class DispatchConsumer:
             fault.
         last_delivery: For a queue, the sequence number of the last delivery to this consumer.
         is_unit: See `Dispatch.keep_whole`.
-        takes_runs: Whether its deliveries may have a `LoadedRun`.
         restriction: Set if the consumer is restricted.
         priority: In a plain queue, it gets messages only while no consumer with a lower number can take them.
     """
@@ -367,7 +248,6 @@ class DispatchConsumer:
         "restriction",
         "suspects",
         "suspects_max",
-        "takes_runs",
     )  # fmt: skip
 
     def __init__(self, consumer: int) -> None:
@@ -378,7 +258,7 @@ class DispatchConsumer:
         self.pending = OffsetSet()
         self.caught_up = False
         self.at_end = False
-        self.is_lost = self.takes_runs = False
+        self.is_lost = False
         self.suspects: set[int] = set()
         self.suspects_max = 1
         self.last_delivery = self.priority = 0
@@ -390,13 +270,16 @@ class DispatchConsumer:
         if self.restriction is None:
             return 0
         if batch.refused is None or batch.refused[0] != self.restriction:
-            batch.refused = self.restriction, self.restriction(batch)
+            each = (self.restriction(one) << (one.first_offset - batch.first_offset) for one in batch.each())
+            batch.refused = self.restriction, sum(each)
         return batch.refused[1]
 
     def portion(self, batch: LoadedBatch, bits: int, messages_max: int) -> int:
         """Returns how many of these messages to deliver: `messages_max`, or all if they are an intact unit."""
-        if self.is_unit is not None and 0 < messages_max < bits.bit_count() == batch.count and self.is_unit(batch):
-            return batch.count
+        if self.is_unit is not None and 0 < messages_max < bits.bit_count():
+            stored, own = batch.narrowed(batch.fitting(bits, messages_max, batch.size_bytes))
+            if messages_max < own.bit_count() == stored.count and self.is_unit(stored):
+                return stored.count
         return messages_max
 
 
@@ -431,8 +314,6 @@ class Dispatch:
         self.caught_up_from = 0
         self.gate: Gate | None = None
         self._tail_at = -1
-        self._runs_from = 0
-        """No run is tried below this offset, or each batch of a rejected run would examine the following ones again."""
 
     # Events
 
@@ -463,10 +344,6 @@ class Dispatch:
     def keep_whole(self, consumer: int, is_unit: Callable[[LoadedBatch], bool]) -> None:
         """Lets the batches that are units for this consumer overdraw its message credit, and no other batches."""
         self.consumers[consumer].is_unit = is_unit
-
-    def allow_runs(self, consumer: int) -> None:
-        """Lets the consumer's deliveries have a `LoadedRun`."""
-        self.consumers[consumer].takes_runs = True
 
     def restrict(self, consumer: int, restriction: Restriction | None) -> None:
         """Sets or removes a consumer's restriction."""
@@ -593,7 +470,6 @@ class Dispatch:
         self.position = offset
         self.batches.clear()
         self._tail_at = -1
-        self._runs_from = 0
         for consumer in self.consumers.values():
             consumer.caught_up = consumer.at_end = False
 
@@ -631,24 +507,11 @@ class Dispatch:
                 return None
         return batch if batch.end_offset <= end_offset else None
 
-    def _take_run(self, consumer: DispatchConsumer, end_offset: int, bytes_max: int) -> LoadedRun | None:
-        """Removes and returns the run at the position, if the consumer can receive all of it and none is special."""
-        if self.position < self._runs_from or consumer.restriction is not None or consumer.pacer.is_limiting:
-            return None
-        if self.gate is not None:
-            return None
-        run = self.batches.run_at(self.position, end_offset, min(bytes_max, consumer.credits.size_bytes, RUN_BYTES_MAX))
-        if run is None:
-            return None
-        if not self._is_plain(consumer, run):
-            self._runs_from = run.end_offset
-            return None
-        self.batches.discard_run(run)
-        return run
-
-    def _is_plain(self, consumer: DispatchConsumer, run: LoadedRun) -> bool:
-        """Returns whether each message of the run is due for its first delivery."""
-        return self._unseen(run) == ones(run.count)
+    def _fitting(self, consumer: DispatchConsumer, batch: LoadedBatch, bits: int, messages_max: int) -> int:
+        """Returns the messages of as many stored batches as fit the consumer's credit, and of at least one."""
+        if not consumer.pacer.splits_batches and (consumer.pacer.is_limiting or self.gate is not None):
+            messages_max = 1  # The limits would let all messages pass at once.
+        return batch.fitting(bits, messages_max, consumer.credits.size_bytes)
 
     def _skip_acked(self, end_offset: int) -> None:
         """Advances the position to the first unacknowledged offset."""
@@ -700,5 +563,4 @@ class Dispatch:
         if self.gate is not None:
             self.gate.spend(messages)
         consumer.caught_up = False
-        selection = b"" if messages == batch.count else bits.to_bytes((batch.count + 7) >> 3, "little")
-        return Deliver(consumer.id, self.cursor_epoch, batch, selection, messages, redeliveries)
+        return Deliver(consumer.id, self.cursor_epoch, batch, _selection(batch, bits), messages, redeliveries)

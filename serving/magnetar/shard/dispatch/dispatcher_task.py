@@ -11,11 +11,11 @@ import structlog
 
 from magnetar.managed_log.errors import ArchiveDamaged, LogReleased, OffsetTrimmed, ReadFailed
 from magnetar.managed_log.log import ManagedLog
-from magnetar.managed_log.segments.cache import StoredEntry
-from magnetar.managed_log.segments.gaps import CompactedEntry, gaps_in
+from magnetar.managed_log.segments.span import Span
 from magnetar.metadata.model.records import ShardState
 from magnetar.node.rpc import RpcError
-from magnetar.shard.dispatch.dispatcher import Deliver, Dispatch, LoadedBatch, Notice, Read
+from magnetar.shard.dispatch.dispatcher import Deliver, Dispatch, Notice, Read
+from magnetar.shard.dispatch.loaded import LoadedBatch, loaded_batches
 from magnetar.tier.objects import BLOCK_BYTES
 from magnetar.v1 import common_pb2
 from magnetar.wire.batch import FOR_SUBSCRIPTION, only_subscription, with_extension_among
@@ -149,8 +149,8 @@ class DispatchTask:
             least_bytes = BLOCK_BYTES if self._log.archive.is_cold(read.offset) else READ_BYTES_MIN
             size_bytes = min(max(self._log.cache_share_bytes, least_bytes), READ_BYTES_MAX)
         try:
-            entries = await self._log.read(read.offset, max_bytes=size_bytes, tail=read.tail)
-            if not entries or not entries[0].first_offset <= read.offset < entries[-1].end_offset:
+            span = await self._log.read(read.offset, max_bytes=size_bytes, tail=read.tail)
+            if not span or not span.first_offset <= read.offset < span.end_offset:
                 raise ReadFailed(f"the log returned no entry for the requested offset (offset=`{read.offset}`)")
         except OffsetTrimmed as trimmed:
             core.read_failed(read)
@@ -168,45 +168,36 @@ class DispatchTask:
         else:
             self.problem = ""
             if self.reject is not None:
-                await self.reject(loaded_batches(entries))
+                await self.reject(loaded_batches(span))
             # A cached read does not suspend, so yield to other tasks here. Those tasks may fill the outgoing buffer of
             # the consumer that this read was for. Without the capacity check that follows, thousands of consumers could
             # each keep batches that cannot be delivered. A task that a new message has just woken need not yield again.
             if yields:
                 await asyncio.sleep(0)
-            if not entries[0].batches and not isinstance(entries[0], CompactedEntry):
+            if span.begins_with_loss:
                 core.read_failed(read)
-                log.warning("skipping messages that no bookie has", shard=self._log.shard_id, entry=repr(entries[0]))
-                self._passed([(entries[0].first_offset, entries[0].end_offset)])
+                log.warning("skipping messages that no bookie has", shard=self._log.shard_id, entry=repr(span[0]))
+                self._passed([(span.first_offset, span.bounds[1])])
             elif core.has_capacity or is_costly:
-                batches = loaded_batches(entries)
-                if gaps := gaps_in(entries):
+                if gaps := span.gaps():
                     self._passed(gaps)
                     core.skipped()
                 if self._subscription or self.builds_table or self._log.keeping.compaction is not None:
-                    self._pass_others(batches)
-                core.loaded(read, batches)
+                    self._pass_others(span)
+                core.loaded(read, loaded_batches(span))
             else:
                 core.read_failed(read)
 
-    def _pass_others(self, batches: list[LoadedBatch]) -> None:
+    def _pass_others(self, span: Span) -> None:
         """Skips the dead letters that were republished to this topic for a different subscription only.
 
         Table views and the readers of a compacted topic skip them too, because they would take such a copy for the
         newest value of its key.
         """
-        for at in with_extension_among([batch.data for batch in batches], FOR_SUBSCRIPTION):
-            batch = batches[at]
-            only = only_subscription(batch.data, batch.count)
+        for row in with_extension_among(span.batches, FOR_SUBSCRIPTION):
+            batch = span.batch(row)
+            only = only_subscription(batch.batch, batch.count)
             if only and only != self._subscription:
                 self._passed([(batch.first_offset, batch.end_offset)])
                 if not self._subscription:
                     self.core.skipped()
-
-
-def loaded_batches(entries: list[StoredEntry]) -> list[LoadedBatch]:
-    return [
-        LoadedBatch(batch.first_offset, batch.count, batch.batch, entry.publish_time_us)
-        for entry in entries
-        for batch in entry.batches
-    ]

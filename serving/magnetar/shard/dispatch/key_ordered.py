@@ -45,14 +45,14 @@ from pyroaring import BitMap64
 
 from magnetar.managed_log.cursors.redeliveries import pack_slots
 from magnetar.shard.dispatch.dispatcher import (
+    Deliver,
     DispatchConsumer,
     Effect,
-    LoadedBatch,
     Read,
-    Restriction,
     Waiting,
     WaitReason,
 )
+from magnetar.shard.dispatch.loaded import LoadedBatch, Restriction
 from magnetar.shard.dispatch.offset_set import CHUNK, OffsetSet, first_bit, indices, lowest, pieces_of
 from magnetar.shard.dispatch.queue import QueueCursor, QueueDispatch
 from magnetar.shard.dispatch.slot_assignment import (
@@ -64,10 +64,9 @@ from magnetar.shard.dispatch.slot_assignment import (
     SlotIndex,
     bits_of,
     digits_of,
-    slots_of_records,
+    slots_in,
 )
 from magnetar.shard.dispatch.slot_limit import SlotLimit
-from magnetar.wire import batch as wire_batch
 from magnetar.wire.slots import SLOTS
 
 LOOK_AHEAD_PER_CONSUMER = 4_000
@@ -361,7 +360,7 @@ class KeyOrderedDispatch(QueueDispatch):
                 return
             deliveries = self._deliver_new(batch)
             effects.extend(deliveries)
-            bytes_max -= len(batch.data) * len(deliveries)
+            bytes_max -= sum([delivery.batch.size_bytes for delivery in deliveries])
             # `_deliver_new` holds back every message of a slot that has a delayed message. Messages that precede the
             # delayed message need not wait, so deliver them now.
             if self.delayed:
@@ -406,8 +405,8 @@ class KeyOrderedDispatch(QueueDispatch):
             self._unindex_waiting([self.ready[consumer.id]], batch.first_offset, bits | acked)
             self._drop_finished(batch)
             if bits:
-                effects.append(self._deliver_pending(consumer, batch, bits))
-                bytes_max -= len(batch.data)
+                effects.append(delivery := self._deliver_pending(consumer, batch, bits))
+                bytes_max -= delivery.batch.size_bytes
         return bytes_max
 
     def _admit(self, consumer: DispatchConsumer, batch: LoadedBatch, bits: int) -> tuple[int, int]:
@@ -415,7 +414,9 @@ class KeyOrderedDispatch(QueueDispatch):
         start, limit = batch.first_offset, self.limits.get(consumer.id)
         refused = 0 if consumer.restriction is None else self._withhold_refused(start, bits, consumer.refused(batch))
         bits ^= refused
-        most = consumer.portion(batch, bits, max(min(self._allowance(consumer), bits.bit_count()), 0))
+        allowance = max(self._allowance(consumer), 0)
+        fitting = self._fitting(consumer, batch, bits, allowance)
+        most = consumer.portion(batch, fitting, min(allowance, fitting.bit_count()))
         allowed = self._within_limits(consumer, batch, most)
         if limit is None:
             return lowest(bits, allowed), refused
@@ -450,7 +451,7 @@ class KeyOrderedDispatch(QueueDispatch):
             return False
         return any(not self.ready[c.id] and self._allowance(c) > 0 for c in self.consumers.values())
 
-    def _deliver_new(self, batch: LoadedBatch) -> list[Effect]:
+    def _deliver_new(self, batch: LoadedBatch) -> list[Deliver]:
         """Delivers or holds back the batch's messages from the position onward, and advances the position."""
         self._record_slots(batch)
         bits = self._unseen(batch)
@@ -460,7 +461,7 @@ class KeyOrderedDispatch(QueueDispatch):
         rest = bits ^ looked_at
         self._advance(batch.first_offset + first_bit(rest) if rest else batch.end_offset)
         held_back = looked_at
-        deliveries: list[Effect] = []
+        deliveries: list[Deliver] = []
         free = looked_at & ~self._blocked_bits(batch) if looked_at else 0
         for consumer in self._consumers_of(batch) if free else []:
             mine = free & bits_of(batch.owners.translate(ONLY[self.assignment.index[consumer.id]]))
@@ -493,10 +494,7 @@ class KeyOrderedDispatch(QueueDispatch):
     def _record_slots(self, batch: LoadedBatch) -> None:
         """Records the slots of the batch's messages and looks up their consumers."""
         if batch.slots is None:
-            header = wire_batch.parse_header(batch.data, check=False)
-            batch.slots = wire_batch.slots(batch.data, header)
-            if wire_batch.kafka_records_of(batch.data) is not None:
-                batch.slots = slots_of_records(batch.data, header, self.assignment.first_slot, self.assignment.width)
+            batch.slots = slots_in(batch.batches, self.assignment.first_slot, self.assignment.width)
         if self.slots.crowded():
             self._drop_slots()
         self.slots.record(batch.first_offset, batch.slots)

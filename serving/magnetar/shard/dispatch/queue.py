@@ -11,19 +11,17 @@ from pyroaring import BitMap64
 
 from magnetar.managed_log.cursors.redeliveries import Redeliveries
 from magnetar.shard.dispatch.dispatcher import (
-    RUN_BATCHES_MIN,
     CursorView,
     Deliver,
     Dispatch,
     DispatchConsumer,
     Effect,
-    LoadedBatch,
-    LoadedRun,
     Read,
     Waiting,
     WaitReason,
 )
 from magnetar.shard.dispatch.flow import CONSUMER_UNACKED_MAX, SUBSCRIPTION_UNACKED_MAX, Credits, share
+from magnetar.shard.dispatch.loaded import LoadedBatch
 from magnetar.shard.dispatch.offset_set import CHUNK, OffsetSet, first_bit, indices, lowest, ones, pieces_of
 from magnetar.shard.dispatch.round_robin import RoundRobin
 
@@ -498,10 +496,7 @@ class QueueDispatch(Dispatch):
             self._changed.add(consumer.id)
             left = time_slice
             while left > 0 and bytes_max > 0 and (allowed := self._allowance(consumer)) > 0:
-                delivery = None
-                if consumer.takes_runs and len(self.batches) >= RUN_BATCHES_MIN:
-                    delivery = self._next_run(consumer, min(end_offset, self.position + min(left, allowed)), bytes_max)
-                delivery = delivery or self._next_delivery(consumer, left, time_slice, allowed, end_offset)
+                delivery = self._next_delivery(consumer, left, time_slice, allowed, end_offset)
                 if delivery is None:
                     if consumer.pacer.is_waiting:
                         break  # Another consumer may belong to a principal that has not reached its rate limit.
@@ -516,27 +511,10 @@ class QueueDispatch(Dispatch):
             if left <= 0:
                 again.append(consumer)
 
-    def _next_run(self, consumer: DispatchConsumer, end_offset: int, bytes_max: int) -> Deliver | None:
-        """Delivers the run at the position, unless other messages must go first."""
-        if self.waiting or self.reserved or self.cursor.returned.is_full:
-            return None
-        if (run := self._take_run(consumer, end_offset, bytes_max)) is None:
-            return None
-        self._advance(run.end_offset)
-        return self._deliver_pending(consumer, run, ones(run.count))
-
-    def _is_plain(self, consumer: DispatchConsumer, run: LoadedRun) -> bool:
-        returned, bits = self.cursor.returned, ones(run.count)
-        if not super()._is_plain(consumer, run) or (returned and returned.counts(run.first_offset, bits)):
-            return False
-        if returned.lost and returned.suspects(run.first_offset, bits):
-            return False
-        return not returned.lost or self._within_suspects(consumer, run, bits) == bits
-
     def _next_delivery(
         self, consumer: DispatchConsumer, left: int, time_slice: int, allowed: int, end_offset: int
     ) -> Deliver | None:
-        """Delivers the next messages from one batch, at most `allowed` of them.
+        """Delivers the next messages from one batch or slice, at most `allowed` of them.
 
         Normally the consumer receives the `left` messages that remain in its time slice. If the batch has at most
         `time_slice` deliverable messages, the consumer receives all of them, so that the batch is not sent twice.
@@ -558,6 +536,7 @@ class QueueDispatch(Dispatch):
                 bits = self._within_suspects(consumer, batch, bits)
                 if not bits:
                     return None
+            bits = self._fitting(consumer, batch, bits, min(allowed, left))
             most = min(allowed, left if bits.bit_count() > time_slice else time_slice)
             bits = lowest(bits, consumer.portion(batch, bits, most))
             if bits:
@@ -573,6 +552,7 @@ class QueueDispatch(Dispatch):
             free = self._within_suspects(consumer, batch, bits) if self.cursor.returned.lost else bits
             if bits and not free:
                 return None
+            free = self._fitting(consumer, batch, free, min(allowed, left))
             most = min(allowed, left if free.bit_count() > time_slice else time_slice)
             chosen = lowest(free, consumer.portion(batch, free, most))
             if chosen and not (chosen := self._paced(consumer, batch, chosen)):
@@ -614,6 +594,7 @@ class QueueDispatch(Dispatch):
             self._drop_finished(batch)
 
     def _deliver_pending(self, consumer: DispatchConsumer, batch: LoadedBatch, bits: int) -> Deliver:
+        batch, bits = batch.narrowed(bits)
         consumer.pending.add(batch.first_offset, bits)
         self.unacked += bits.bit_count()
         self._move_to_back(consumer)

@@ -125,7 +125,7 @@ class RedeliveryQueue:
         core.note_keyless(delivery.consumer, ranges)
         for start, end in ranges:
             core.nack(delivery.consumer, start, end)
-        core.refund(delivery.consumer, delivery.messages, len(batch.data))
+        core.refund(delivery.consumer, delivery.messages, batch.size_bytes)
 
     def take_leases(self, core: QueueDispatch, consumer: int, request: LeaseRequest) -> dict[int, int]:
         """Leases the requested messages that are pending at the consumer, and returns their lease ids by offset.

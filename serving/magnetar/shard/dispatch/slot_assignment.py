@@ -12,7 +12,7 @@ from itertools import pairwise
 from operator import mul
 
 from magnetar.shard.dispatch.offset_set import CHUNK
-from magnetar.wire.batch import BatchBody, BatchHeader, MalformedBatch
+from magnetar.wire.batch import BatchBody, BatchHeader, MalformedBatch, kafka_records_of, only_slot, parse_header, slots
 from magnetar.wire.slots import SLOTS, slot_of
 
 GROUPS = 1024
@@ -40,6 +40,19 @@ def bits_of(digits: bytes | bytearray) -> int:
 def digits_of(slots: int) -> bytes:
     """Converts a bit set of slots to one digit per slot: "1" if the slot's bit is set, and otherwise "0"."""
     return f"{slots:0{SLOTS}b}"[::-1].encode()
+
+
+def slots_in(batches: Iterable[bytes | memoryview], first_slot: int, width: int) -> array[int]:
+    """Returns the slot of each message in these validated batches, for a shard with `width` slots."""
+    found = array("H")
+    for data in batches:
+        if (slot := only_slot(data)) is not None:
+            found.append(slot)
+            continue
+        header = parse_header(data, check=False)
+        is_native = kafka_records_of(data) is None
+        found += slots(data, header) if is_native else slots_of_records(data, header, first_slot, width)
+    return found
 
 
 def slots_of_records(data: bytes | memoryview, header: BatchHeader, first_slot: int, width: int) -> array[int]:

@@ -6,19 +6,17 @@ Pure: this module does no I/O.
 from collections.abc import Callable, Iterable, Sequence
 
 from magnetar.shard.dispatch.dispatcher import (
-    RUN_BATCHES_MIN,
     Activated,
     CursorView,
     Deactivated,
     Dispatch,
     DispatchConsumer,
     Effect,
-    LoadedBatch,
-    LoadedRun,
     Waiting,
     WaitReason,
 )
 from magnetar.shard.dispatch.flow import TIME_SLICE_MESSAGES_MAX
+from magnetar.shard.dispatch.loaded import LoadedBatch
 from magnetar.shard.dispatch.offset_set import OffsetSet, first_bit, lowest, ones
 
 
@@ -207,13 +205,6 @@ class StreamDispatch(Dispatch):
         while bytes_max > 0 and active.credits.open and not active.paused and not active.pacer.is_waiting:
             if self.gate is not None and not self._room(1):
                 return
-            if active.takes_runs and len(self.batches) >= RUN_BATCHES_MIN:
-                most = min(active.credits.messages, TIME_SLICE_MESSAGES_MAX)
-                if run := self._take_run(active, min(end_offset, self.position + most), bytes_max):
-                    self.position = run.end_offset
-                    effects.append(self._deliver(active, run, ones(run.count), ()))
-                    bytes_max -= run.size_bytes
-                    continue
             batch = self._batch_at_position(end_offset)
             if batch is None:
                 return
@@ -225,8 +216,9 @@ class StreamDispatch(Dispatch):
                 chosen = self._before_refused(active, batch, bits)
                 if self.is_stalled:
                     return
+            most = min(active.credits.messages, TIME_SLICE_MESSAGES_MAX)
+            chosen = self._fitting(active, batch, chosen, most)
             if active.is_unit is not None:
-                most = min(active.credits.messages, TIME_SLICE_MESSAGES_MAX)
                 chosen = lowest(chosen, active.portion(batch, chosen, most))
             chosen = self._paced(active, batch, chosen)
             if chosen == bits:
@@ -235,11 +227,8 @@ class StreamDispatch(Dispatch):
             else:
                 self.position = batch.first_offset + first_bit(bits ^ chosen)
             if chosen:
-                effects.append(self._deliver(active, batch, chosen, ()))
-                bytes_max -= len(batch.data)
-
-    def _is_plain(self, consumer: DispatchConsumer, run: LoadedRun) -> bool:
-        return super()._is_plain(consumer, run) and not consumer.pending.window(run.first_offset, run.count)
+                effects.append(delivery := self._deliver(active, *batch.narrowed(chosen), ()))
+                bytes_max -= delivery.batch.size_bytes
 
     def _before_refused(self, active: DispatchConsumer, batch: LoadedBatch, bits: int) -> int:
         """Returns the messages before the first one that the consumer must not receive, and updates `is_stalled`."""

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from magnetar.catalog.errors import geo_conflict
 from magnetar.catalog.partitions import partition_shards
-from magnetar.managed_log.segments.cache import StoredEntry
+from magnetar.managed_log.segments.stored_entry import StoredEntry
 from magnetar.metadata.model.records import ShardRecord, TopicRecord
 from magnetar.node.rpc import unavailable
 from magnetar.rpc.message_sizes import ORDINARY_BATCH_BYTES

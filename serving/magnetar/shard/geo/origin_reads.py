@@ -7,7 +7,7 @@ from pyroaring import BitMap64
 
 from magnetar.managed_log.errors import OffsetTrimmed
 from magnetar.managed_log.log import ManagedLog
-from magnetar.managed_log.segments.cache import StoredEntry
+from magnetar.managed_log.segments.stored_entry import StoredEntry
 from magnetar.shard.geo.ack_report import OriginRange, Report, covers, ranges_of, span
 from magnetar.shard.geo.origin_index import Block, OriginIndex, Search
 from magnetar.wire import selection
@@ -138,7 +138,7 @@ class OriginReads:
         if block.end > end_before:
             self._index.grown(block)
 
-    async def _entries(self, offset: int) -> list[StoredEntry]:
+    async def _entries(self, offset: int) -> Sequence[StoredEntry]:
         """Returns at least one entry. Deleted messages are returned as an entry without batches."""
         await asyncio.sleep(0)  # Let other tasks run, because a read from the cache does not suspend.
         try:

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import compress
 from typing import NamedTuple
 
-from magnetar.managed_log.segments.cache import StoredEntry
+from magnetar.managed_log.segments.stored_entry import StoredEntry
 from magnetar.rpc.message_sizes import LARGEST_BATCH_BYTES
 from magnetar.shard.producers.frontier import Frontiers
 from magnetar.wire import batch as batches

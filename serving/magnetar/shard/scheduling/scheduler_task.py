@@ -28,6 +28,7 @@ from magnetar.managed_log.cursors.schedule_outbox import LIST_MESSAGES_MAX, Outg
 from magnetar.managed_log.errors import LogReleased, OffsetTrimmed, ReadFailed
 from magnetar.managed_log.log import ManagedLog
 from magnetar.managed_log.segments.gaps import gaps_in
+from magnetar.managed_log.segments.stored_entry import StoredEntry
 from magnetar.metadata.store import MetadataUnavailable
 from magnetar.runtime.shielding import shield
 from magnetar.shard.scheduling.moved_copies import MovedCopies
@@ -356,7 +357,7 @@ class SchedulerTask(ShardWork):
         while True:
             try:
                 if alone:
-                    entries = [await self._log.read_entry(offset)]
+                    entries: Sequence[StoredEntry] = [await self._log.read_entry(offset)]
                 else:
                     entries = await self._log.read(offset, max_bytes=READ_BYTES_MAX, tail=True)
             except OffsetTrimmed as trimmed:

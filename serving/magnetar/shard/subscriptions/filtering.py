@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from functools import cache, cached_property
 from itertools import compress
 
-from magnetar.shard.dispatch.dispatcher import LoadedBatch
+from magnetar.shard.dispatch.loaded import LoadedBatch
 from magnetar.wire.batch import BatchBody, MalformedBatch, only_subscription, parse_header
 from magnetar.wire.columns import decode_properties
 from magnetar.wire.filters import Filter, covers

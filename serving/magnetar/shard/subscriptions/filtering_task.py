@@ -12,9 +12,8 @@ from contextlib import suppress
 from magnetar.managed_log.cursors.cursor import Cursor, CursorNotFound, joined
 from magnetar.managed_log.errors import LogReleased, OffsetTrimmed, ReadFailed
 from magnetar.managed_log.log import ManagedLog
-from magnetar.managed_log.segments.gaps import gaps_in
-from magnetar.shard.dispatch.dispatcher import LoadedBatch
-from magnetar.shard.dispatch.dispatcher_task import READ_BYTES_MAX, loaded_batches
+from magnetar.shard.dispatch.dispatcher_task import READ_BYTES_MAX
+from magnetar.shard.dispatch.loaded import LoadedBatch, loaded_batches
 from magnetar.shard.subscriptions.filtering import ShardFilters
 from magnetar.wire.filters import Filter
 
@@ -67,7 +66,7 @@ class FilteringTask:
         cursor, conditions = self._log.cursors.get(name), self.filters.by_subscription.get(name)
         ranges: list[Range] = []
         examined = 0
-        for batch in batches:
+        for batch in (one for loaded in batches for one in loaded.each()):
             ranges += self.filters.rejected(name, batch)
             examined += max(batch.count, BATCH_MESSAGES)
             if examined >= STEP_MESSAGES:
@@ -113,7 +112,7 @@ class FilteringTask:
             entries = await self._log.read(floor, max_bytes=READ_BYTES_MAX, tail=True)
             await asyncio.sleep(0)
             if entries and self._log.cursors.get(name) is cursor and self._is_served(name):
-                if gaps := gaps_in(entries):
+                if gaps := entries.gaps():
                     self._acknowledge(name, gaps)
                 await self.apply(name, loaded_batches(entries))
                 if cursor.floor >= entries[-1].end_offset:

@@ -15,7 +15,7 @@ from magnetar.metadata.model.records import (
     SubscriptionType,
 )
 from magnetar.node.rpc import RpcError, invalid_argument, unavailable
-from magnetar.shard.dispatch.dispatcher import Deliver, LoadedRun, Notice
+from magnetar.shard.dispatch.dispatcher import Deliver, Notice
 from magnetar.shard.dispatch.key_ordered import KeyOrderedDispatch
 from magnetar.shard.dispatch.leases import LeaseAction, LeaseRequest, was_delivered
 from magnetar.shard.dispatch.offset_set import indices
@@ -242,18 +242,13 @@ class QueueSubscription(Subscription):
     def _send(self, port: ConsumerPort, effect: Deliver | Notice) -> None:
         if not isinstance(effect, Deliver):
             super()._send(port, effect)
-        elif isinstance(run := effect.batch, LoadedRun):
-            if with_extension_among([part.data for part in run.parts], DELIVER_AT):
-                for delivery in effect.singly():
-                    self._send(port, delivery)
+            return
+        for delivery in effect.singly() if with_extension_among(effect.batch.batches, DELIVER_AT) else (effect,):
+            if (due_us := deliver_at_us(delivery.batch.batches[0])) and due_us > self._log.time_us():
+                self._returned.postpone(self._core, delivery, due_us)
             else:
-                self._deliver(port, effect)
+                self._deliver(port, delivery)
                 self._returned.watch_suspects()
-        elif (due_us := deliver_at_us(effect.batch.data)) and due_us > self._log.time_us():
-            self._returned.postpone(self._core, effect, due_us)
-        else:
-            self._deliver(port, effect)
-            self._returned.watch_suspects()
 
     def _check_floor(self, floor: int) -> None:
         if floor:

@@ -34,18 +34,11 @@ from magnetar.metadata.model.records import (
     TopicRecord,
 )
 from magnetar.node.rpc import RpcError, invalid_argument, unavailable
-from magnetar.shard.dispatch.dispatcher import (
-    Activated,
-    CaughtUp,
-    Deactivated,
-    Deliver,
-    EndReached,
-    LoadedBatch,
-    Notice,
-)
+from magnetar.shard.dispatch.dispatcher import Activated, CaughtUp, Deactivated, Deliver, EndReached, Notice
 from magnetar.shard.dispatch.dispatcher_task import DispatchTask
 from magnetar.shard.dispatch.flow import CONSUMER_UNACKED_MAX, InvalidCredit, Pacer
 from magnetar.shard.dispatch.gate import Gate
+from magnetar.shard.dispatch.loaded import LoadedBatch
 from magnetar.shard.dispatch.queue import QueueDispatch
 from magnetar.shard.dispatch.redelivery import NackedMessages
 from magnetar.shard.dispatch.skipped import SkippedDeliveries
@@ -366,11 +359,6 @@ class Subscription(ABC):
         """Subjects the consumer's deliveries to rate limits."""
         if (consumer := self._ids.get(port)) is not None:
             self._core.pace(consumer, pacer)
-
-    def allow_runs(self, port: ConsumerPort) -> None:
-        """See `Dispatch.allow_runs`."""
-        if (consumer := self._ids.get(port)) is not None:
-            self._core.allow_runs(consumer)
 
     def keep_whole(self, port: ConsumerPort, is_unit: Callable[[LoadedBatch], bool]) -> None:
         """See `Dispatch.keep_whole`."""
@@ -823,7 +811,7 @@ class Subscription(ABC):
 
     def _deliver(self, port: ConsumerPort, delivery: Deliver) -> None:
         self.delivered_messages += delivery.messages
-        self.delivered_bytes += delivery.batch.size_bytes * delivery.messages // delivery.batch.count
+        self.delivered_bytes += round(delivery.batch.message_bytes * delivery.messages)
         self.delivered_us = self._log.time_us()
         port.deliver(delivery)
 

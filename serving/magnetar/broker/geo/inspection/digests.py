@@ -4,7 +4,7 @@ from bisect import bisect_left
 from collections.abc import Sequence
 from hashlib import blake2b
 
-from magnetar.managed_log.segments.cache import StoredEntry
+from magnetar.managed_log.segments.stored_entry import StoredEntry
 from magnetar.shard.geo.ack_report import OriginRange
 from magnetar.v1 import geo_inspection_pb2 as pb
 from magnetar.wire import batch as batches

@@ -21,8 +21,8 @@ from magnetar.catalog.topics import TopicCatalog
 from magnetar.managed_log.cursors.cursor import Cursor
 from magnetar.managed_log.errors import LogReleased, OffsetTrimmed, ReadFailed
 from magnetar.managed_log.log import ManagedLog
-from magnetar.managed_log.segments.cache import StoredEntry
 from magnetar.managed_log.segments.retention import DEFAULT_RULES, is_full
+from magnetar.managed_log.segments.stored_entry import StoredEntry
 from magnetar.metadata.model.records import ShardState, SubscriptionType
 from magnetar.metadata.store import MetadataError
 from magnetar.node.rpc import RpcError

@@ -16,7 +16,7 @@ from pyroaring import BitMap64
 
 from magnetar.managed_log.cursors.cursor import Cursor
 from magnetar.managed_log.cursors.transactions import TransactionTable
-from magnetar.managed_log.segments.cache import StoredEntry
+from magnetar.managed_log.segments.stored_entry import StoredEntry
 from magnetar.wire.batch import BatchBody, MalformedBatch, parse_header
 from magnetar.wire.entry import BATCH_OVERHEAD, HEADER_SIZE, EntryBatch
 
