@@ -64,9 +64,10 @@ def test_output_for_spreadsheets_keeps_negative_numbers_that_are_text(magnetar, 
     assert [line.strip('"') for line in lines[1:]] == ["-40.00", "-1.234,5", "-3%", "'-1+1", "'-1;'=2"]
 
 
-def test_a_division_of_decimals_gets_a_notice(magnetar, server):
-    ran = magnetar.call("sql", "SELECT price / 2 FROM rows", "--column", "price=DECIMAL(9,2)", "-s", server)
-    assert (ran.code, "write price * 0.5, which is exact" in ran.err) == (0, True)
+def test_a_division_of_decimals_is_exact(magnetar, server):
+    options = "--column", "price=DECIMAL(9,2)", "--output", "csv", "-s", server
+    ran = magnetar.call("sql", "SELECT max(price) / 7 AS part FROM rows", *options)
+    assert (ran.out, ran.err) == ("part\n0.364285714286\n", "")
 
 
 def test_parquet_keeps_sums_of_integers_and_intervals_exact(magnetar, server, tmp_path):

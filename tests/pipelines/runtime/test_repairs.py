@@ -5,6 +5,7 @@ import json
 import shutil
 from collections import Counter
 from contextlib import suppress
+from decimal import Decimal
 from functools import partial
 from itertools import count
 
@@ -178,11 +179,12 @@ async def test_a_running_pipeline_fills_a_dropped_table_and_reports_an_emptied_o
     assert table.rows() == [("a", 4), ("b", 7), ("c", 6)]
 
 
-async def test_a_sum_of_decimals_can_be_edited_into_an_average(shop, table):
-    for function in ("sum", "avg"):
-        query = f"SELECT 1 AS id, {function}(price) AS price FROM orders"
+@pytest.mark.parametrize(("value", "mean"), [("price", Decimal("3.666666666667")), ("price::DOUBLE", 11 / 3)])
+async def test_a_sum_of_decimals_can_be_edited_into_an_average(shop, table, value, mean):
+    for total in ("sum(price)", f"avg({value})"):
+        query = f"SELECT 1 AS id, {total} AS price FROM orders"
         await shop.run(shop.pipeline(query, table.sink("id"), {"price": "DECIMAL(9,2)"}))
-    assert table.rows() == [(1, pytest.approx(11 / 3))]
+    assert table.rows() == [(1, mean)]
 
 
 async def test_another_key_needs_only_a_dropped_table(shop):

@@ -264,7 +264,7 @@ class RunningStep:
             types = {name: str(type) for name, type in found.feed.columns.items()}
             rows: list[dict[str, Any]] = [row for table in output.rows for row in rows_of(table, types)]
             rows = self.forms.with_integers(rows, types) if rows else rows
-            if self.step.target in self._results.quotients:
+            if self._results.quotients.get(self.step.target):
                 rows = list(map(dict, self._results.with_floats(self.step.target, rows)))
             if found.feed.is_changing:
                 results = upserts.results(rows, output.ids, output.replaced)
