@@ -16,6 +16,7 @@ BLOB_BYTES_MIN = 4096
 
 A compaction has to read a table in order to drop it, but it drops a blob file unread.
 """
+GENERATION_BLOCK_BYTES = 16 << 10
 NUMBER = struct.Struct(">Q")
 """The stored form of a commit group's number."""
 STALLED = "Result incomplete"

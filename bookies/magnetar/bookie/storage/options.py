@@ -7,7 +7,7 @@ from typing import Any
 
 import rocksdict
 
-from magnetar.bookie.storage.families import BLOB_BYTES_MIN
+from magnetar.bookie.storage.families import BLOB_BYTES_MIN, GENERATION_BLOCK_BYTES
 from magnetar.bookie.storage.generations.keys import ENTRY_FAMILIES, INDEX_FAMILY
 from magnetar.bookie.storage.generations.runs import COPIES
 
@@ -83,7 +83,6 @@ ARENA_ALLOWANCE = 1.25
 
 Entries of about 210 kB leave a fifth of each block unused.
 """
-GENERATION_BLOCK_BYTES = 16 << 10
 UNSPLIT_BYTES = 4 << 30
 """A file size that no rewrite reaches. Each extent thus has one table, and no two tables share a blob file."""
 INDEX_SHARE = 32

@@ -26,6 +26,7 @@ from typing import Any
 from magnetar.bookie.storage.entry_store import Damaged, GroupWrites, Value
 from magnetar.bookie.storage.families import (
     BLOB_BYTES_MIN,
+    GENERATION_BLOCK_BYTES,
     NUMBER,
     compact,
     flush,
@@ -39,7 +40,6 @@ from magnetar.bookie.storage.generations.index import Change, RunIndex
 from magnetar.bookie.storage.generations.keys import ENTRY_FAMILIES, ENTRY_KEY, ID_MAX, INDEX_FAMILY, Marker
 from magnetar.bookie.storage.generations.runs import COPIES, FAMILY_BIT, OpenRuns, Run, family_of, overlapping
 from magnetar.bookie.storage.generations.tables import CopiedTables, run_of
-from magnetar.bookie.storage.options import GENERATION_BLOCK_BYTES
 from magnetar.bookie.storage.unchecked_blobs import UncheckedBlobs
 
 MEMTABLE_ENTRY_BYTES = 40
