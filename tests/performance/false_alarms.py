@@ -26,7 +26,7 @@ SENDERS, MESSAGES = 24, 200
 PROGRESS_S = 30.0
 BUSY = "import sys, time\nend = time.monotonic() + float(sys.argv[1])\nwhile time.monotonic() < end: pass"
 SETTINGS = {
-    "broker": {"segment_bytes": 16 << 20, "retention_unsubscribed_s": 1, "trim_interval_s": 5},
+    "broker": {"segment_bytes": 16 << 20, "default_retention_s": 1, "trim_interval_s": 5},
     "bookie": {"gc_interval_s": 10},
 }
 """These delete the messages soon, so that a long run does not fill the disk."""

@@ -360,7 +360,7 @@ async def test_a_broker_that_stops_does_not_wait_to_close_a_shard_whose_opening_
 async def test_an_idle_shard_is_opened_when_its_messages_were_kept_long_enough(
     cluster: Cluster, connect: Connect
 ) -> None:
-    broker = await cluster.start_broker("broker0", retention_unsubscribed_s=0.0)
+    broker = await cluster.start_broker("broker0", default_retention_s=0.0)
     [shard] = [one.shard_id for one in (await connect(broker).create_topic()).shards]
     await publish(connect(broker), shard, 0, 3)
     await eventually(lambda: not broker.served.get(shard).in_use)  # type: ignore[union-attr]

@@ -18,7 +18,7 @@ UNDO_WINDOW_S = 2 * TIMEOUT_S
 """A deletion and its restore may each take TIMEOUT_S. With the default of a day, disk use would not level off."""
 TOKEN_LIFE = timedelta(days=30)
 REPLICATED, SWITCHED = "shop/eu", "shop/us"
-SHORT_LIVED_LOGS = {"segment_bytes": 2 << 20, "segment_s": 45, "retention_unsubscribed_s": 180, "rest_after_s": 30}
+SHORT_LIVED_LOGS = {"segment_bytes": 2 << 20, "segment_s": 45, "default_retention_s": 180, "rest_after_s": 30}
 ROLLOVERS_PER_S_MAX = 2.5
 """Segments last longer if there are many topics. With default settings, 9,000 active shards have this rate."""
 PIPELINES = {

@@ -42,7 +42,7 @@ async def test_the_check_fails_if_trimming_is_off(
     async def after(ahead_s: int) -> tuple[int, str | None]:
         """Runs a new broker at that time. It publishes, trims, and closes its segment when it stops."""
         cluster.ahead_us = ahead_s * 1_000_000
-        broker = await cluster.start_broker(retention_unsubscribed_s=1)
+        broker = await cluster.start_broker(default_retention_s=1)
         async with connect(f"127.0.0.1:{broker.port}") as client, client.producer("many0") as producer:
             await client.admin.topics.policy("many0", retention=600)
             await producer.send(b"message")

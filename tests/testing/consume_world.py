@@ -9,7 +9,7 @@ from testing.broker_world import TOPIC, Calls, Stream
 
 STREAM = metadata_pb2.SUBSCRIPTION_TYPE_STREAM
 QUEUE = metadata_pb2.SUBSCRIPTION_TYPE_QUEUE
-EARLIEST = metadata_pb2.StartPosition(earliest=True)
+EARLIEST = metadata_pb2.StartPosition(earliest=True, with_finished=True)
 LATEST = metadata_pb2.StartPosition()
 
 

@@ -144,7 +144,7 @@ class Topic:
         return [*parents, *(above for parent in parents for above in self.ancestors(parent))]
 
     def layout(self) -> broker_pb2.Layout:
-        layout = broker_pb2.Layout(topic=self.name, epoch=self.epoch, created_us=self.created_us)
+        layout = broker_pb2.Layout(topic=self.name, epoch=self.epoch, created_us=self.created_us, knows_finished=True)
         for shard in self.shards.values():
             layout.shards.add(
                 shard_id=shard.shard_id, first_slot=shard.first_slot, last_slot=shard.last_slot, state=shard.state,

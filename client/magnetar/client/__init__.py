@@ -4,7 +4,7 @@ async with connect("localhost:7650") as client:
     async with client.producer("clicks") as producer:
         message_id = await producer.send(b"payload", key="user-1")
 
-    async with client.stream_consumer("clicks", subscription="audit", start=EARLIEST) as consumer:
+    async with client.stream_consumer("clicks", subscription="audit") as consumer:
         async for message in consumer:
             consumer.ack(message)
 """
@@ -50,7 +50,7 @@ from magnetar.client.errors import (
 )
 from magnetar.client.message import Message, MessageBatch
 from magnetar.client.message_id import MessageId
-from magnetar.client.positions import EARLIEST, LATEST, After, Edge, Position, ShardPosition, Start
+from magnetar.client.positions import EARLIEST, LATEST, UNFINISHED, After, Edge, Position, ShardPosition, Start
 from magnetar.client.producer import Producer
 from magnetar.client.schema import Schema
 from magnetar.client.table import TableView
@@ -165,6 +165,7 @@ if TYPE_CHECKING:
 __all__ = [
     "EARLIEST",
     "LATEST",
+    "UNFINISHED",
     "AccessDecision",
     "AccessGrant",
     "AccessIdentity",

@@ -83,6 +83,7 @@ from magnetar.client._admin.traffic import ClusterTraffic, cluster_overview, clu
 from magnetar.client._admin.transactions import Transactions
 from magnetar.client._admin.undo.topics import UndoCalls
 from magnetar.client._admin.undo.window import UndoWindow, undo_window
+from magnetar.client._consumer.default_start import check_default_start
 from magnetar.client._core.epochs import take_next_epoch
 from magnetar.client._core.lifetime import Lifetime
 from magnetar.client._core.names import checked_filter, checked_name, checked_namespace, full_topic
@@ -94,7 +95,15 @@ from magnetar.client._transport.bootstrap import Brokers
 from magnetar.client.errors import InvalidArgument, OperationRefused
 from magnetar.client.message import from_microseconds, readable_key, to_microseconds
 from magnetar.client.message_id import MessageId
-from magnetar.client.positions import LATEST, Position, SubscriptionType, parsed_id, shard_of, start_position
+from magnetar.client.positions import (
+    UNFINISHED,
+    Position,
+    SubscriptionType,
+    parsed_id,
+    shard_of,
+    start_of_subscription,
+    start_position,
+)
 from magnetar.v1 import admin_pb2, metadata_pb2, repair_pb2, undo_pb2
 from magnetar.wire.filters import Where, filter_to_messages
 from magnetar.wire.names import LINK
@@ -497,7 +506,7 @@ class Subscriptions(GroupOffsetCalls, ControlCalls):
         subscription: str,
         *,
         type: SubscriptionType | None = None,
-        start: Position = LATEST,
+        start: Position = UNFINISHED,
         where: Where | None = None,
     ) -> None:
         """Creates a subscription, which is durable when the call returns.
@@ -506,7 +515,7 @@ class Subscriptions(GroupOffsetCalls, ControlCalls):
             topic: The topic name.
             subscription: The subscription name.
             type: "stream" or "queue". If None, the first consumer determines the type.
-            start: Where the subscription starts: EARLIEST, LATEST or a time.
+            start: Where the subscription starts: UNFINISHED, EARLIEST, LATEST or a time.
             where: The subscription's filter, which `set_filter` can replace. See `Client.stream_consumer`.
 
         Raises:
@@ -537,6 +546,8 @@ class Subscriptions(GroupOffsetCalls, ControlCalls):
             local=is_local,
             where=filter_to_messages(checked_filter(where)),
         )
+        if request.start.unfinished:
+            await check_default_start(self._brokers(), request.topic, request.subscription)
         await self._call("CreateSubscription", request, admin_pb2.CreateSubscriptionResponse)
 
     async def list(self, topic: str, *, open_only: bool = False) -> builtins.list[SubscriptionSummary]:
@@ -829,7 +840,7 @@ def _checked_start(position: Position) -> metadata_pb2.StartPosition:
         raise InvalidArgument(
             "a subscription can only be created at EARLIEST, LATEST or a time: use seek() to go to a message"
         )
-    return start_position(position)
+    return start_of_subscription(position)
 
 
 def _checked_ledger(ledger: int) -> None:

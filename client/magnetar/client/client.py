@@ -36,7 +36,7 @@ from magnetar.client._transport.rpc import BrokerRpc
 from magnetar.client.consumer import QueueConsumer, Reader, StreamConsumer
 from magnetar.client.errors import ClientClosed, InvalidArgument, MagnetarError
 from magnetar.client.message import Message
-from magnetar.client.positions import EARLIEST, LATEST, Edge, Start
+from magnetar.client.positions import EARLIEST, UNFINISHED, Edge, Start
 from magnetar.client.producer import PENDING_BYTES_DEFAULT, Access, Compression, KeyHash, Producer
 from magnetar.client.schema import SchemaOf, SentT, ValueT
 from magnetar.client.table import TABLE_BYTES_DEFAULT, TableView
@@ -238,7 +238,7 @@ class Client(OnlyAsync):
         subscription: str,
         where: Where | None = None,
         by_priority: bool = False,
-        start: Start = LATEST,
+        start: Start = UNFINISHED,
         create: bool = True,
         on_shards: OnShards | None = None,
         release_timeout: float | timedelta | None = None,
@@ -260,8 +260,9 @@ class Client(OnlyAsync):
                 subscription neither has nor had raises ConsumerBusy.
             by_priority: If true, messages from earlier topics in the list are delivered first. Otherwise the topics
                 take turns.
-            start: Where a new subscription starts: EARLIEST, LATEST, a timezone-aware time, a message id, `After(id)`,
-                or the first offset of each shard, such as `{3: 1200, 4: 0}`.
+            start: Where a new subscription starts. The default is the oldest message that is not finished. Others are
+                EARLIEST, which includes the finished messages, LATEST, a timezone-aware time, a message id,
+                `After(id)`, or the first offset of each shard, such as `{3: 1200, 4: 0}`.
             create: If true, a missing topic is created with one shard. If false, entering the consumer raises
                 TopicNotFound instead.
             on_shards: A callback `async def on_shards(gained, released)` that takes two lists of shard ids. It is
@@ -311,7 +312,7 @@ class Client(OnlyAsync):
         dead_letter: DeadLetter | None = None,
         ack_timeout: Duration | None = None,
         prefetch: int | None = None,
-        start: Start = LATEST,
+        start: Start = UNFINISHED,
         create: bool = True,
         schema: SchemaOf[ValueT] | None = None,
         timeout: float | None = None,

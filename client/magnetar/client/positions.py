@@ -18,14 +18,21 @@ EPOCHS_SKIPPED = 1 << 20
 
 
 class Edge(Enum):
-    """The ends of a topic, as the constants EARLIEST and LATEST."""
+    """The named positions in a topic, as the constants EARLIEST, UNFINISHED and LATEST."""
 
     EARLIEST = "earliest"
+    UNFINISHED = "unfinished"
     LATEST = "latest"
 
 
 EARLIEST: Final = Edge.EARLIEST
 """The oldest stored message."""
+
+UNFINISHED: Final = Edge.UNFINISHED
+"""The oldest message that is not finished, at which a new subscription starts by default.
+
+A message is finished once the topic has had a subscription, and all subscriptions have acknowledged or skipped it.
+"""
 
 LATEST: Final = Edge.LATEST
 """The end of the topic. Only messages that are published later are delivered."""
@@ -111,6 +118,8 @@ def start_position(position: Position) -> metadata_pb2.StartPosition:
     """Converts a position to its wire format. Raises InvalidArgument if the position is invalid."""
     position = parsed_position(position)
     match position:
+        case Edge.UNFINISHED:
+            raise InvalidArgument("only a new subscription can start at UNFINISHED: use EARLIEST, LATEST or a time")
         case Edge():
             return metadata_pb2.StartPosition(earliest=position is EARLIEST)
         case MessageId() | After():
@@ -145,6 +154,9 @@ def first_offsets(start: Start) -> dict[int, int] | None:
 
 def start_of_subscription(start: Start) -> metadata_pb2.StartPosition:
     """Converts a subscription's start to its wire format. Raises InvalidArgument if the start is invalid."""
+    if (edge := parsed_position(start)) in (EARLIEST, UNFINISHED):
+        # A broker of 0.6.0 reads only the first field.
+        return metadata_pb2.StartPosition(earliest=True, unfinished=edge is UNFINISHED, with_finished=edge is EARLIEST)
     offsets = first_offsets(start)
     if offsets is None:
         assert not isinstance(start, Mapping)

@@ -26,7 +26,6 @@ from magnetar.client.client import FROM_ENVIRONMENT, Client, connect
 from magnetar.client.consumer import QueueConsumer
 from magnetar.client.errors import AlreadyExists, ClientClosed, InvalidArgument, NotAuthorized, RetriableError
 from magnetar.client.message import Message
-from magnetar.client.positions import EARLIEST
 from magnetar.client.producer import Producer
 
 try:
@@ -117,9 +116,7 @@ class MagnetarBroker(AsyncBroker):
                 # The subscription retains the tasks until the first worker starts. If this client has only the
                 # permission to produce, the first worker creates the subscription.
                 with suppress(AlreadyExists, NotAuthorized):
-                    await client.admin.subscriptions.create(
-                        self._topic, self._subscription, type="queue", start=EARLIEST
-                    )
+                    await client.admin.subscriptions.create(self._topic, self._subscription, type="queue")
                 self._open = client, producer
                 on_failure.callback(setattr, self, "_open", None)
             await super().startup()
@@ -180,7 +177,6 @@ class MagnetarBroker(AsyncBroker):
         queue = await client.queue_consumer(
             self._topic,
             subscription=self._subscription,
-            start=EARLIEST,
             dead_letter=self._dead_letter,
             ack_timeout=self._ack_timeout,
         ).__aenter__()

@@ -462,7 +462,11 @@ class BrokerSettings(Joining):
         description=("The maximum size of all messages that are accepted but not yet stored."),
     )
     max_message_bytes: Size = Field(default=5 * MIB, ge=1 * KIB, le=5 * MIB)
-    retention_unsubscribed_s: float = Field(default=7 * 24 * 3600.0, ge=0)
+    default_retention_s: float = Field(
+        default=7 * 24 * 3600.0,
+        ge=0,
+        description="How long a topic keeps its messages if it has no retention or no subscription, in seconds.",
+    )
     drill: bool = Field(
         default=False,
         description="Whether this is a test of a backup, which contacts no peer and changes no object store.",

@@ -1584,12 +1584,14 @@ class ReportGroupsRequest(_message.Message):
     def __init__(self, topic: _Optional[str] = ..., group: _Optional[str] = ..., names_only: bool = ...) -> None: ...
 
 class ReportGroupsResponse(_message.Message):
-    __slots__ = ("groups", "names")
+    __slots__ = ("coordinated", "groups", "names")
+    COORDINATED_FIELD_NUMBER: _ClassVar[int]
     GROUPS_FIELD_NUMBER: _ClassVar[int]
     NAMES_FIELD_NUMBER: _ClassVar[int]
+    coordinated: _containers.RepeatedScalarFieldContainer[int]
     groups: _containers.RepeatedCompositeFieldContainer[SubscriptionDescription]
     names: _containers.RepeatedCompositeFieldContainer[SubscriptionMatch]
-    def __init__(self, groups: _Optional[_Iterable[_Union[SubscriptionDescription, _Mapping]]] = ..., names: _Optional[_Iterable[_Union[SubscriptionMatch, _Mapping]]] = ...) -> None: ...
+    def __init__(self, coordinated: _Optional[_Iterable[int]] = ..., groups: _Optional[_Iterable[_Union[SubscriptionDescription, _Mapping]]] = ..., names: _Optional[_Iterable[_Union[SubscriptionMatch, _Mapping]]] = ...) -> None: ...
 
 class ReportStorageRequest(_message.Message):
     __slots__ = ()

@@ -25,7 +25,7 @@ class CursorDelta(_message.Message):
     def __init__(self, changes: _Optional[_Iterable[_Union[CursorChange, _Mapping]]] = ...) -> None: ...
 
 class CursorChange(_message.Message):
-    __slots__ = ("subscription", "created", "deleted", "acked", "seeked_to", "held", "settled", "seeks", "positions")
+    __slots__ = ("subscription", "created", "deleted", "acked", "seeked_to", "held", "settled", "finished_to", "seeks", "positions")
     SUBSCRIPTION_FIELD_NUMBER: _ClassVar[int]
     CREATED_FIELD_NUMBER: _ClassVar[int]
     DELETED_FIELD_NUMBER: _ClassVar[int]
@@ -33,6 +33,7 @@ class CursorChange(_message.Message):
     SEEKED_TO_FIELD_NUMBER: _ClassVar[int]
     HELD_FIELD_NUMBER: _ClassVar[int]
     SETTLED_FIELD_NUMBER: _ClassVar[int]
+    FINISHED_TO_FIELD_NUMBER: _ClassVar[int]
     SEEKS_FIELD_NUMBER: _ClassVar[int]
     POSITIONS_FIELD_NUMBER: _ClassVar[int]
     subscription: str
@@ -42,9 +43,10 @@ class CursorChange(_message.Message):
     seeked_to: int
     held: CursorHold
     settled: TransactionSettled
+    finished_to: int
     seeks: int
     positions: int
-    def __init__(self, subscription: _Optional[str] = ..., created: _Optional[_Union[CursorCreated, _Mapping]] = ..., deleted: bool = ..., acked: _Optional[_Union[CursorAcked, _Mapping]] = ..., seeked_to: _Optional[int] = ..., held: _Optional[_Union[CursorHold, _Mapping]] = ..., settled: _Optional[_Union[TransactionSettled, _Mapping]] = ..., seeks: _Optional[int] = ..., positions: _Optional[int] = ...) -> None: ...
+    def __init__(self, subscription: _Optional[str] = ..., created: _Optional[_Union[CursorCreated, _Mapping]] = ..., deleted: bool = ..., acked: _Optional[_Union[CursorAcked, _Mapping]] = ..., seeked_to: _Optional[int] = ..., held: _Optional[_Union[CursorHold, _Mapping]] = ..., settled: _Optional[_Union[TransactionSettled, _Mapping]] = ..., finished_to: _Optional[int] = ..., seeks: _Optional[int] = ..., positions: _Optional[int] = ...) -> None: ...
 
 class CursorHold(_message.Message):
     __slots__ = ("tag", "ranges")
@@ -145,7 +147,7 @@ class CursorReturned(_message.Message):
     def __init__(self, offsets: _Optional[bytes] = ..., count: _Optional[int] = ..., due_us: _Optional[int] = ..., lost: bool = ..., slots: _Optional[bytes] = ..., time_us: _Optional[int] = ..., leases: _Optional[bytes] = ..., excused: _Optional[int] = ...) -> None: ...
 
 class CursorSnapshotPart(_message.Message):
-    __slots__ = ("snapshot_id", "part", "parts", "cursors", "producers", "producers_covered_offset", "transactions")
+    __slots__ = ("snapshot_id", "part", "parts", "cursors", "producers", "producers_covered_offset", "transactions", "finished_to")
     SNAPSHOT_ID_FIELD_NUMBER: _ClassVar[int]
     PART_FIELD_NUMBER: _ClassVar[int]
     PARTS_FIELD_NUMBER: _ClassVar[int]
@@ -153,6 +155,7 @@ class CursorSnapshotPart(_message.Message):
     PRODUCERS_FIELD_NUMBER: _ClassVar[int]
     PRODUCERS_COVERED_OFFSET_FIELD_NUMBER: _ClassVar[int]
     TRANSACTIONS_FIELD_NUMBER: _ClassVar[int]
+    FINISHED_TO_FIELD_NUMBER: _ClassVar[int]
     snapshot_id: int
     part: int
     parts: int
@@ -160,7 +163,8 @@ class CursorSnapshotPart(_message.Message):
     producers: _containers.RepeatedScalarFieldContainer[bytes]
     producers_covered_offset: int
     transactions: _containers.RepeatedCompositeFieldContainer[TransactionPiece]
-    def __init__(self, snapshot_id: _Optional[int] = ..., part: _Optional[int] = ..., parts: _Optional[int] = ..., cursors: _Optional[_Iterable[_Union[CursorState, _Mapping]]] = ..., producers: _Optional[_Iterable[bytes]] = ..., producers_covered_offset: _Optional[int] = ..., transactions: _Optional[_Iterable[_Union[TransactionPiece, _Mapping]]] = ...) -> None: ...
+    finished_to: int
+    def __init__(self, snapshot_id: _Optional[int] = ..., part: _Optional[int] = ..., parts: _Optional[int] = ..., cursors: _Optional[_Iterable[_Union[CursorState, _Mapping]]] = ..., producers: _Optional[_Iterable[bytes]] = ..., producers_covered_offset: _Optional[int] = ..., transactions: _Optional[_Iterable[_Union[TransactionPiece, _Mapping]]] = ..., finished_to: _Optional[int] = ...) -> None: ...
 
 class CursorState(_message.Message):
     __slots__ = ("subscription", "subscription_id", "type", "floor", "acked", "delivery_counts", "seeks", "returned", "outgoing", "positions", "holds")

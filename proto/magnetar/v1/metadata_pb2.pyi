@@ -1015,16 +1015,20 @@ class Drained(_message.Message):
     def __init__(self, seeks: _Optional[int] = ..., except_slots: _Optional[bytes] = ...) -> None: ...
 
 class StartPosition(_message.Message):
-    __slots__ = ("earliest", "offset", "time_us", "shards")
+    __slots__ = ("earliest", "offset", "time_us", "shards", "unfinished", "with_finished")
     EARLIEST_FIELD_NUMBER: _ClassVar[int]
     OFFSET_FIELD_NUMBER: _ClassVar[int]
     TIME_US_FIELD_NUMBER: _ClassVar[int]
     SHARDS_FIELD_NUMBER: _ClassVar[int]
+    UNFINISHED_FIELD_NUMBER: _ClassVar[int]
+    WITH_FINISHED_FIELD_NUMBER: _ClassVar[int]
     earliest: bool
     offset: int
     time_us: int
     shards: ShardOffsets
-    def __init__(self, earliest: bool = ..., offset: _Optional[int] = ..., time_us: _Optional[int] = ..., shards: _Optional[_Union[ShardOffsets, _Mapping]] = ...) -> None: ...
+    unfinished: bool
+    with_finished: bool
+    def __init__(self, earliest: bool = ..., offset: _Optional[int] = ..., time_us: _Optional[int] = ..., shards: _Optional[_Union[ShardOffsets, _Mapping]] = ..., unfinished: bool = ..., with_finished: bool = ...) -> None: ...
 
 class ShardOffsets(_message.Message):
     __slots__ = ("offsets",)

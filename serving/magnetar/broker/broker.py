@@ -37,6 +37,7 @@ from magnetar.broker.health.metadata_space_task import MetadataSpaceTask
 from magnetar.broker.health.policy_notices import PolicyNotices
 from magnetar.broker.health.record_cache import RecordCache
 from magnetar.broker.health.stall_watch import StallWatch
+from magnetar.broker.retention.yielding_task import YieldingTask
 from magnetar.broker.server.interceptor import CallGuard
 from magnetar.broker.server.listeners import Listeners
 from magnetar.broker.server.local_calls import LocalCalls
@@ -88,6 +89,7 @@ from magnetar.metadata.model.geo_records import GeoNamespace
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.levels import (
     FEATURES,
+    SAFE_DEFAULTS,
 )
 from magnetar.metadata.model.records import BrokerRegistration, Owner, Replicas
 from magnetar.metadata.store import MetadataError, MetadataStore
@@ -362,7 +364,15 @@ class Broker:
             compaction=self._compaction.parts,
             tasks=self.tasks.group(),
             merging=MergeParts(settings.merge_segments, MergeMetrics(registry)),
+            remembers_finished=self._knows_finished,
         )
+
+    def _knows_finished(self) -> bool:
+        return SAFE_DEFAULTS in self.features
+
+    def default_retention_us(self) -> int:
+        """Returns how long topics without a retention keep finished messages."""
+        return int(self.settings.default_retention_s * 1_000_000) if self._knows_finished() else 0
 
     def _served_shards(self) -> ServedShards:
         return self.served
@@ -460,6 +470,7 @@ class Broker:
             is_schedule=self.schedules.exists,
             names=KnownTopicNames(self.topics.last_known, keyspace),
             kafka_namespace=self.settings.kafka_namespace,
+            knows_finished=self._knows_finished,
         )
         self._topic_watches = TopicWatches(self.topics, self.ownership)
         self._similar_names = SimilarNames(store, keyspace)
@@ -487,7 +498,7 @@ class Broker:
             metrics=RestoreMetrics(registry),
         )
         self._archive_admin = ArchiveAdmin(restore, parts.ledgers, self.tasks, self.transactions.aborted)
-        undo = UndoParts(restore, parts.ledgers, parts.settings, self._owners, self._groups)
+        undo = UndoParts(restore, parts.ledgers, parts.settings, self._owners, self._groups, self.default_retention_us)
         self._undo_admin = UndoAdmin(undo, self.deletions, self.tasks)
 
     def _controlled(
@@ -552,6 +563,7 @@ class Broker:
         self._rate_shares = RateShares(self.accounts, reports)
         self._subscription_rates = SubscriptionRates(self._owners)
         self.group_reports = GroupReports(self.topics, self._owners, reports, self._groups)
+        self.yielding = YieldingTask(self.served, bookies, self.group_reports, now_us)
         self._admin = admin_parts(
             self,
             store=store,
@@ -782,7 +794,12 @@ class Broker:
 
     def _notices(self) -> list[str]:
         of_protocols = [notice for protocol in self.protocols for notice in protocol.notices()]
-        return [*self.ports.notices(self.access.mode), *self.transactions.notices(), *of_protocols]
+        return [
+            *self.ports.notices(self.access.mode),
+            *self.transactions.notices(),
+            *self.yielding.notices(),
+            *of_protocols,
+        ]
 
     def _watch_sizes(self) -> None:
         self.metrics.watch(
@@ -858,6 +875,7 @@ class Broker:
         stalls = StallWatch(self.served, self.metrics.returned.stalled_seconds)
         tasks.every(clock_task.CHECK_S, self.clock.round, "check the clock")
         tasks.every(self.settings.trim_interval_s, self._trim_round, "trim")
+        tasks.every(self.settings.trim_interval_s, self.yielding.round, "yield finished messages")
         tasks.every(FORGET_INTERVAL_S, self._forget_producers, "forget producers")
         tasks.every(FORGET_INTERVAL_S, self._forget_producer_names, "forget producer names")
         tasks.every(metadata_space_task.MEASURE_S, self.metadata_space.round, "measure the metadata store")
@@ -930,5 +948,5 @@ def _log_settings(settings: BrokerSettings) -> LogSettings:
     return LogSettings(
         segment_bytes=settings.segment_bytes,
         segment_s=settings.segment_s,
-        retention_unsubscribed_s=settings.retention_unsubscribed_s,
+        default_retention_s=settings.default_retention_s,
     )

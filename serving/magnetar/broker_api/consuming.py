@@ -9,10 +9,10 @@ from typing import Protocol
 
 from magnetar.broker_api.lookup import Client, Lookup
 from magnetar.catalog.errors import checked_name, subscription_not_found, topic_name
-from magnetar.catalog.subscription_records import requested_filter
+from magnetar.catalog.subscription_records import requested_filter, requested_start
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.metadata.model.codec import start_position_from_message
-from magnetar.metadata.model.records import Anchor, SubscriptionType
+from magnetar.metadata.model.records import Anchor, StartPosition, SubscriptionType
 from magnetar.metadata.txns.subscriptions import is_from_before_restore
 from magnetar.node.authorization import Resource, Rule
 from magnetar.node.rpc import invalid_argument, unavailable
@@ -149,9 +149,12 @@ class Consuming:
         # Check the limits first, because a rejected consumer must not create a subscription.
         consumer = ShardConsumer(shard, port, client, self._accounts, is_native=is_native)
         try:
+            start = start_position_from_message(request.start)
+            if is_native:
+                start = requested_start(request.start, self._topics.known_retention(topic) or shard.log.keeping)
             if alone:
-                await shard.prepare_alone(name, kind, start_position_from_message(request.start))
-            await self._attach(consumer, kind, request, port, admit)
+                await shard.prepare_alone(name, kind, start)
+            await self._attach(consumer, kind, start, request, port, admit)
         finally:
             if consumer.subscription is None:
                 consumer.close()
@@ -161,11 +164,12 @@ class Consuming:
         self,
         consumer: ShardConsumer,
         kind: SubscriptionType,
+        start: StartPosition,
         request: broker_pb2.OpenSubscription,
         port: OpeningPort,
         admit: Callable[[Subscription], None],
     ) -> None:
-        shard, name, start = consumer.shard, request.subscription, start_position_from_message(request.start)
+        shard, name = consumer.shard, request.subscription
         if (wrong_role := shard.replication.consumer_refusal(name)) is not None:
             raise wrong_role
         # After a restore from a backup the record may be missing even though nobody deleted the subscription.

@@ -33,6 +33,10 @@ class GroupHooks:
         """Describes one group of the topic, or all if `group` is empty. The cursors have only a shard and a floor."""
         return ()
 
+    def coordinated(self) -> set[int]:
+        """Returns the shards of groups that this broker has loaded."""
+        return set()
+
     async def names(self) -> Sequence[admin_pb2.SubscriptionMatch]:
         """Lists each group once for each of its topics."""
         return ()

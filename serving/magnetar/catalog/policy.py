@@ -36,6 +36,7 @@ from magnetar.metadata.model.records import (
     TopicRecord,
 )
 from magnetar.rpc.message_sizes import LARGEST_MESSAGE_BYTES
+from magnetar.wire.names import PIPELINES_PREFIX
 from magnetar.wire.pulsar.policy import SCHEMA_RULES
 
 DEFAULT = Policy(
@@ -69,8 +70,7 @@ KAFKA_RETENTION_US = 7 * 24 * 3600 * 1_000_000
 DEFAULT_FOR_KAFKA = replace(DEFAULT, keeping=replace(DEFAULT.keeping, retention_us=KAFKA_RETENTION_US))
 """The default policy of topics that were created with partitions.
 
-Unlike subscriptions, Kafka consumer groups do not keep messages from being deleted. Without this retention time, a
-message would be deleted as soon as the topic's subscriptions had acknowledged it, even if a group had not read it.
+Kafka clients see this time as `retention.ms`, so it does not follow the brokers' `default_retention_s`.
 """
 
 _UNSET = Policy()
@@ -197,7 +197,14 @@ def rules_of(record: TopicRecord, policies: Mapping[str, Policy]) -> RetentionRu
     """Returns the retention rules for the topic's shards. `policies` is the same as in `policy_of`."""
     applied = policy_of(record, policies)
     active = _segment_limits(record, applied.keeping) if record.partitions and applied.keeping.compacts else None
-    return retention_rules(applied, record.exact_retention, active)
+    scopes = record.policy, policies.get(record.topic.rpartition("/")[0], _UNSET), policies.get("", _UNSET)
+    is_set = any(scope.keeping.retention_us is not None for scope in scopes)
+    return retention_rules(applied, record.exact_retention, active, is_set=is_set or keeps_no_history(record))
+
+
+def keeps_no_history(record: TopicRecord) -> bool:
+    """Returns whether the topic holds internal state, whose finished messages are of no use to anyone."""
+    return record.purpose is TopicPurpose.SCHEDULE or record.topic.startswith(PIPELINES_PREFIX)
 
 
 def needs_active_segment(record: TopicRecord) -> bool:
@@ -220,10 +227,11 @@ def _segment_limits(record: TopicRecord, keeping: RetentionPolicy) -> SegmentLim
 
 @lru_cache(CACHED_MAX)
 def retention_rules(
-    applied: Policy, exact_retention: bool = False, active: SegmentLimits | None = None
+    applied: Policy, exact_retention: bool = False, active: SegmentLimits | None = None, *, is_set: bool = False
 ) -> RetentionRules:
     """Converts a policy to the retention rules used by a shard's log.
 
+    `is_set` is false if the retention time is the default.
     If the policy sets no rule, returns the DEFAULT_RULES object itself.
     """
     keeping, tiering = applied.keeping, applied.tiering
@@ -236,6 +244,8 @@ def retention_rules(
         expire_subscriptions_us=keeping.expire_subscriptions_us or 0,
         exact_retention=exact_retention,
         erases=bool(keeping.erase_deleted),
+        drops_finished=is_set and not keeping.retention_us,
+        is_kafka_default=exact_retention and not is_set,
         offload_after_us=None if tiering.offload_after_us == NEVER_OFFLOAD else tiering.offload_after_us,
         local_retention_us=LOCAL_RETENTION_US if tiering.local_retention_us is None else tiering.local_retention_us,
         local_bytes=tiering.local_bytes or 0,

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from magnetar.catalog.errors import operation_refused
 from magnetar.catalog.geo_records import GeoRecords, StoredNamespace, namespace_of
 from magnetar.catalog.geo_roles import role_refusal
-from magnetar.catalog.policy import policy_of
+from magnetar.catalog.policy import policy_of, rules_of
 from magnetar.catalog.policy_records import PolicyRecords
 from magnetar.catalog.replicated_subscriptions import (
     Listing,
@@ -23,12 +23,21 @@ from magnetar.catalog.replicated_subscriptions import (
 )
 from magnetar.catalog.topic_cache import StoredTopic, TopicCache
 from magnetar.metadata import listing
+from magnetar.metadata.cluster.feature_level import read_level
 from magnetar.metadata.cluster.ids import IdBlocks
 from magnetar.metadata.cluster.linearizable import compare_with_present
 from magnetar.metadata.model.codec import decode_subscription, encode_subscription
 from magnetar.metadata.model.geo_records import GeoNamespace
 from magnetar.metadata.model.keyspace import COUNTER_SUBSCRIPTION, Keyspace
-from magnetar.metadata.model.records import Anchor, GeoSubscription, ReplicationState, SubscriptionRecord
+from magnetar.metadata.model.levels import FEATURE_LEVELS, SAFE_DEFAULTS
+from magnetar.metadata.model.records import (
+    Anchor,
+    GeoSubscription,
+    ReplicationState,
+    StartPosition,
+    SubscriptionRecord,
+    TopicRecord,
+)
 from magnetar.metadata.store import Compare, Delete, MetadataStore, Operation, Put, unchanged
 from magnetar.metadata.txns.subscriptions import Txn
 from magnetar.node.rpc import RpcError
@@ -149,10 +158,17 @@ class ShadowRecords:
         self._check_primary(role, record, action)
         if role.is_failover and decode_subscription(link.value).exchange.term < role.term and not is_hidden(name):
             # The former primary may have this subscription, with messages that it has not acknowledged.
-            record = replace(record, start=Anchor.EARLIEST)
+            record = replace(record, start=await self._start_after_failover(stored.record, record.start))
         changes = with_shadow(record, GeoSubscription(new_replication_id(), ReplicationState.ADDING, term=role.term))
         compares = [self._geo.is_unchanged(role.namespace, namespace), unchanged(link_key, link.mod_revision)]
         return changes[name] or record, (compares, await self._operations(stored, changes))
+
+    async def _start_after_failover(self, topic: TopicRecord, start: StartPosition) -> Anchor:
+        """Finished messages are left out unless the subscription asks for history, or a retention was set for them."""
+        if start is Anchor.LATEST and rules_of(topic, self._policies.known).has_default:
+            is_known = await read_level(self._store, self._keyspace) >= FEATURE_LEVELS[SAFE_DEFAULTS]
+            return Anchor.UNFINISHED if is_known else Anchor.EARLIEST
+        return Anchor.UNFINISHED if start is Anchor.UNFINISHED else Anchor.EARLIEST
 
     async def deletion(self, record: SubscriptionRecord) -> Txn:
         """Returns what the transaction that deletes a subscription needs for that.

@@ -18,20 +18,23 @@ from magnetar.catalog.shadow_records import ShadowRecords, seek_refusal
 from magnetar.catalog.shard_history import why_foreign
 from magnetar.catalog.topic_cache import CAS_ATTEMPTS, TopicCache
 from magnetar.catalog.updates import RecordUpdater
+from magnetar.managed_log.segments.retention import RetentionRules
 from magnetar.metadata import listing
-from magnetar.metadata.cluster.feature_level import feature_blocker
+from magnetar.metadata.cluster.feature_level import feature_blocker, read_level
 from magnetar.metadata.cluster.ids import IdBlocks
 from magnetar.metadata.cluster.linearizable import compare_with_present, read_present
-from magnetar.metadata.model.codec import decode_subscription, encode_subscription
+from magnetar.metadata.model.codec import decode_subscription, encode_subscription, start_position_from_message
 from magnetar.metadata.model.keyspace import COUNTER_SUBSCRIPTION, Keyspace
-from magnetar.metadata.model.levels import SAFE_DEFAULTS
+from magnetar.metadata.model.levels import FEATURE_LEVELS, SAFE_DEFAULTS
 from magnetar.metadata.model.records import (
+    Anchor,
     AtOffsets,
     CursorMove,
     StartPosition,
     SubscriptionRecord,
     SubscriptionType,
     TopicPurpose,
+    TopicRecord,
 )
 from magnetar.metadata.store import Compare, MetadataStore, MetadataUnavailable, Put, absent, exists, unchanged
 from magnetar.metadata.txns.subscriptions import seek_txn, sought
@@ -191,6 +194,7 @@ class SubscriptionRecords:
         `check_free`.
         """
         await self.check_free(topic)
+        start = await self._storable(start)
         number = await self._ids.next_id(COUNTER_SUBSCRIPTION)
         marks = (mark,) if mark else ()
         record = SubscriptionRecord(
@@ -198,6 +202,21 @@ class SubscriptionRecords:
         )
         record = replace(record, excluded_shards=excluded_shards, may_change_type=may_change_type)
         return await self._insert(record, mark)
+
+    async def _storable(self, start: StartPosition) -> StartPosition:
+        """Below level 13, topics without a retention delete finished messages, and clients refuse the other topics."""
+        if start is not Anchor.UNFINISHED:
+            return start
+        is_known = await read_level(self._store, self._keyspace) >= FEATURE_LEVELS[SAFE_DEFAULTS]
+        return start if is_known else Anchor.EARLIEST
+
+    async def _check_finished_known(self, topic: TopicRecord, name: str) -> None:
+        """Raises RpcError(REFUSED) for the first subscription of a topic that was restored from an archive."""
+        if topic.geo.archived_us and not await self.all(topic.topic):
+            raise operation_refused(
+                "the topic was restored from an archive, which does not record the messages that were finished: start "
+                f"its first subscription at earliest, latest or a time (topic=`{topic.topic}` subscription=`{name}`)"
+            )
 
     async def recreate(self, former: SubscriptionRecord, start: StartPosition, mark: bytes) -> SubscriptionRecord:
         """Like `create`, with the settings of a deleted subscription. If the name is taken, returns that record."""
@@ -219,6 +238,8 @@ class SubscriptionRecords:
             problem = why_foreign(stored.record, dict(start.offsets)) if isinstance(start, AtOffsets) else ""
             if problem and await self.get(topic, name) is None:  # An existing subscription ignores the start.
                 raise invalid_argument(problem)
+            if start is Anchor.UNFINISHED:
+                await self._check_finished_known(stored.record, name)
             if stored.record.layout_epoch > FIRST_EPOCH:
                 record = replace(record, layout_epoch=stored.record.layout_epoch)
             created, (compares, operations) = await self.shadows.creation(stored, record)
@@ -411,6 +432,8 @@ class SubscriptionRecords:
         and `check_seekable`.
         """
         await self.check_free(topic)
+        if start is Anchor.UNFINISHED:
+            raise invalid_argument("only a new subscription can start at the oldest unfinished message: seek to a time")
         key = self._keyspace.subscription(topic, name)
         for _ in range(CAS_ATTEMPTS):
             stored = await self._topics.read_usable(topic)
@@ -477,6 +500,17 @@ class SubscriptionRecords:
                 # The delete took effect. Report success, because a retry would fail with SUBSCRIPTION_NOT_FOUND.
                 return record
         raise too_many_changes("subscription", name)
+
+
+def requested_start(message: metadata_pb2.StartPosition, rules: RetentionRules) -> StartPosition:
+    """Returns where a native client's new subscription starts.
+
+    A client of 0.6.0 asks for the earliest message by default in several places. It gets what that version would have
+    kept, because it would otherwise repeat a week of finished messages.
+    """
+    start = start_position_from_message(message)
+    was_deleted = rules.has_default and not rules.keeps_acknowledged
+    return Anchor.UNFINISHED if start is Anchor.EARLIEST and was_deleted and not message.with_finished else start
 
 
 def requested_filter(conditions: Collection[metadata_pb2.FilterCondition]) -> Filter:

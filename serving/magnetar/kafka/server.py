@@ -210,6 +210,9 @@ class KafkaServer(GroupHooks):
     async def describe(self, topic: str, group: str) -> Sequence[admin_pb2.SubscriptionDescription]:
         return await self._group_lag.report(topic, group)
 
+    def coordinated(self) -> set[int]:
+        return {groups.shard.shard_id for groups in self._coordinator.loaded()}
+
     async def names(self) -> Sequence[admin_pb2.SubscriptionMatch]:
         return await self._group_lag.names()
 

@@ -58,7 +58,7 @@ class ArchiveTrimmer:
         """
         record, rules, floor = self._shard.record, self._trimmer.rules, self._trimmer.floor
         archive, now_us = record.archive, self._trimmer.time_us()
-        unsubscribed_us, only_hidden = self._shard.settings.retention_unsubscribed_us, self._trimmer.only_hidden
+        default_us, by_default = self._shard.settings.default_retention_us, self._trimmer.by_default
         if record.log_start == record.start_offset or not self._trimmer.may_trim:
             return
         own_bytes = await self._spare_bytes(archive, floor) if rules.retention_bytes else 0
@@ -71,7 +71,7 @@ class ArchiveTrimmer:
             start = archive.start_offset
             below = Segment(0, start, archive.start_time_us, offset - start, end_bytes - archive.start_bytes)
             oldest = OldestSegments([below], last_time_us, spare_bytes, record.kept_from)
-            boundary = droppable_below(oldest, floor, rules, unsubscribed_us, now_us, only_hidden=only_hidden)
+            boundary = droppable_below(oldest, floor, rules, default_us, now_us, by_default=by_default)
             return offset <= min(boundary, record.start_offset)
 
         async def drop_before(kept: Header | None) -> None:

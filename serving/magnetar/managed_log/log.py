@@ -174,9 +174,11 @@ class ManagedLog:
             or max(cursor.returned.last_offset, *cursor.outgoing.offsets, -1) >= end
             or any(ranges[-1][1] > end for ranges in cursor.holds.values())
         ]
-        if not beyond and self._cursors.covered_offset <= end and not self.transactions.reaches_beyond(end):
+        reached = max(self._cursors.covered_offset, table.finished_mark)
+        if not beyond and reached <= end and not self.transactions.reaches_beyond(end):
             return
         self.transactions.truncate(end)
+        table.mark_finished(min(table.finished_mark, end))
         for cursor in beyond:
             table.seek(cursor.name, min(cursor.floor, end))
         self.producers_covered_offset = min(self.producers_covered_offset, end)
@@ -238,6 +240,11 @@ class ManagedLog:
     def kept_from(self) -> int:
         """The first offset that was neither trimmed nor deleted by request."""
         return max(self.start_offset, self.record.kept_from)
+
+    @property
+    def unfinished_from(self) -> int:
+        """The first offset that is kept and not finished (see `cursors/cursor.py`)."""
+        return max(self.kept_from, self._cursors.table.finished_to)
 
     @property
     def end_offset(self) -> int:
@@ -495,6 +502,8 @@ class ManagedLog:
         """
         self._cursors.check_changeable()
         table = self._cursors.table
+        if name not in table.cursors or table.cursors[name].subscription_id != subscription_id:
+            self._remember_finished()
         if table.create(name, subscription_id, type, self._into_log(floor), seeks):
             await shield(self._cursors.persist_changes())
         else:
@@ -505,6 +514,7 @@ class ManagedLog:
         """Deletes the cursor if it exists. The deletion is durable on return. Raises LogReleased."""
         self._cursors.check_changeable()
         if name in self._cursors.table.cursors:
+            self._remember_finished()
             self._cursors.table.delete(name)
             await shield(self._cursors.persist_changes())
         else:
@@ -594,8 +604,14 @@ class ManagedLog:
             seeks: The number of the subscription-wide seek that is being applied, or 0 for a seek of this shard only.
         """
         self._cursors.check_changeable()
+        self._cursors.table.cursor(name)
+        self._remember_finished()
         self._cursors.table.seek(name, self._into_log(floor), seeks)
         await shield(self._cursors.persist_changes())
+
+    def _remember_finished(self) -> None:
+        if self._shard.remembers_finished():
+            self._cursors.table.mark_finished(self._cursors.table.finished_to)
 
     def _into_log(self, offset: int) -> int:
         return max(self.trimmer.start_offset, min(offset, self.end_offset))
@@ -755,10 +771,10 @@ class ManagedLog:
         floor = self._cursors.table.safe_floor()
         unacked_time_us = 0 if floor is None or floor >= self.end_offset else self.published_about_us(floor)
         segments, evicted = self.trimmer.cuts.with_first_part(self.record.segments), evicted_part(self.record, ())
-        last_time_us, only_hidden = self._appender.known_last_time_us, self.trimmer.only_hidden
-        closed = ClosedLog(segments, floor, last_time_us, unacked_time_us, evicted, only_hidden)
-        unsubscribed_us = self._shard.settings.retention_unsubscribed_us
-        due_us = look_again_us(closed, self.keeping, unsubscribed_us, self._shard.now_us())
+        last_time_us, by_default = self._appender.known_last_time_us, self.trimmer.by_default
+        closed = ClosedLog(segments, floor, last_time_us, unacked_time_us, evicted, by_default)
+        default_us = self._shard.settings.default_retention_us
+        due_us = look_again_us(closed, self.keeping, default_us, self._shard.now_us())
         if self.trimmer.awaits_ancestors:
             due_us = self._shard.now_us() + LOOK_AGAIN_LEAST_US
         due_us = min(due_us, self.merger.look_again_us())

@@ -123,7 +123,8 @@ class LogParts:
 
     `newest_rules` returns a topic's retention rules as the broker last saw them, or None. It has no default, because a
     log without it would delete messages that a new policy keeps. Nor has `trusts_clock`, which permits deleting
-    messages by their age.
+    messages by their age. `remembers_finished` tells whether the feature level allows storing which messages are
+    finished. The default retention keeps them only then, because new subscriptions would otherwise receive them again.
     """
 
     ledgers: LedgerClient
@@ -137,6 +138,7 @@ class LogParts:
     compaction: CompactionParts | None = None
     tasks: Supervisor = field(default_factory=lambda: Supervisor(log))
     merging: MergeParts | None = None
+    remembers_finished: Callable[[], bool] = lambda: False
 
 
 class Retry:
@@ -175,6 +177,7 @@ class OwnedShard:
         self.rewriting = asyncio.Lock()
         """Held while closed segments are replaced, because the record can link only one unfinished ledger."""
         self.trusts_clock = parts.trusts_clock
+        self.remembers_finished = parts.remembers_finished
         self.released: Released | None = None
         self.closed_cursor: LedgerRecord | None = None
         """The CLOSED record of the cursor ledger, as the takeover found it or closed it."""

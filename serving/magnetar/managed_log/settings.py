@@ -15,7 +15,7 @@ class LogSettings:
         lacking_rack_s: How long an open ledger may span fewer racks than a new ledger would, before it ends.
         link_ahead: The fraction of `segment_bytes` at which the next ledger is created.
         segment_bytes_hard: The size to which a segment may grow while no next ledger can be linked. Appends then wait.
-        retention_unsubscribed_s: How long messages are retained if there is no subscription.
+        default_retention_s: How long messages are retained if no retention is set, or there is no subscription.
         trim_open_bytes: The minimum size at which a fully acknowledged open segment is ended to free its space.
         max_in_flight_bytes: The maximum bytes of entries that are sent but not yet confirmed.
         entry_bytes: The maximum bytes of batches grouped into one entry. A larger batch gets its own entry.
@@ -45,7 +45,7 @@ class LogSettings:
     lacking_rack_s: float = 60.0
     link_ahead: float = 0.75
     segment_bytes_hard: int = 4 << 30
-    retention_unsubscribed_s: float = 7 * 24 * 3600.0
+    default_retention_s: float = 7 * 24 * 3600.0
     trim_open_bytes: int = 16 << 20
     max_in_flight_bytes: int = 16 << 20
     entry_bytes: int = (1 << 20) - 4096
@@ -69,8 +69,8 @@ class LogSettings:
         return int(self.segment_s * 1_000_000)
 
     @property
-    def retention_unsubscribed_us(self) -> int:
-        return int(self.retention_unsubscribed_s * 1_000_000)
+    def default_retention_us(self) -> int:
+        return int(self.default_retention_s * 1_000_000)
 
     def __post_init__(self) -> None:
         for name in ("segment_bytes", "max_in_flight_bytes", "entry_bytes", "entries_before_grouping", "read_bytes"):

@@ -50,8 +50,10 @@ from magnetar.managed_log.segments.retention import (
     ClosedLog,
     OldestSegments,
     RetentionRules,
+    Yielding,
     droppable_below,
     look_again_us,
+    yielded_below,
 )
 from magnetar.managed_log.segments.stored_entry import StoredEntry
 from magnetar.metadata.cluster.shards import ShardChange
@@ -79,6 +81,7 @@ class Trimmer:
         awaits_compaction: Whether the last trim kept a segment only because it is not compacted yet.
         awaits_ancestors: Whether a trim has kept messages only because an ancestor was not empty.
         following_bytes: The bytes that no subscription needs in a descendant. They count toward the size limit.
+        yielding: Set while disks are short of space.
     """
 
     def __init__(
@@ -106,6 +109,7 @@ class Trimmer:
         self.awaits_compaction = False
         self.awaits_ancestors = False
         self.following_bytes = 0
+        self.yielding: Yielding | None = None
         self._may_have_ancestors = bool(shard.record.parents)
         self._searched_to = 0
         self._no_tombstones_from = appender.end_offset
@@ -128,13 +132,23 @@ class Trimmer:
         return self._cursors.table.safe_floor()
 
     @property
-    def only_hidden(self) -> bool:
-        """Whether all subscriptions are hidden, so that the log is retained like one without subscriptions."""
-        return self._cursors.table.is_only_hidden
+    def by_default(self) -> bool:
+        """Whether the default retention applies to acknowledged messages, as it does without subscriptions."""
+        return self._has_default or self._cursors.table.is_only_hidden
+
+    @property
+    def _has_default(self) -> bool:
+        return self.rules.has_default and self._shard.remembers_finished()
+
+    @property
+    def yieldable_to(self) -> int:
+        """The offset below which messages are finished, and only the default retention keeps them."""
+        finished_to, floor = self._cursors.table.finished_to if self._has_default else 0, self.floor
+        return finished_to if floor is None else min(finished_to, floor)
 
     @property
     def _keeps_acknowledged(self) -> bool:
-        return self.rules.keeps_acknowledged or self.only_hidden
+        return self.rules.keeps_acknowledged or self.by_default
 
     @property
     def transactions(self) -> TransactionTable:
@@ -174,8 +188,8 @@ class Trimmer:
         closed = self.cuts.with_first_part([segment for segment in oldest if segment.messages])
         # The time at which the last closed segment ends. If it is not known, the result is too early rather than late.
         last_us = self._chain.open_first_time_us if appender.open_bytes else appender.known_last_time_us
-        found = ClosedLog(closed, self.floor, 0 if self._shard.record.pages else last_us, only_hidden=self.only_hidden)
-        return look_again_us(found, self.rules, self._shard.settings.retention_unsubscribed_us, self._shard.now_us())
+        found = ClosedLog(closed, self.floor, 0 if self._shard.record.pages else last_us, by_default=self.by_default)
+        return look_again_us(found, self.rules, self._shard.settings.default_retention_us, self._shard.now_us())
 
     async def trim(self) -> int:
         """Trims the log and returns the number of deleted segments.
@@ -211,13 +225,19 @@ class Trimmer:
 
         No trim runs while a log is closed, so call this before closing an idle log.
         """
-        if self._keeps_acknowledged:
-            return False
         appender = self._appender
-        floor = self._cursors.table.safe_floor()
+        floor = self._yielded_to() if self._keeps_acknowledged else self.floor
         if floor is None or floor < appender.end_offset or not appender.open_bytes:
             return False
         return self._end_unwritten()
+
+    def _yielded_to(self) -> int:
+        """Returns how far the open segment would be yielded if it ended now."""
+        yielding, last_us = self.yielding, self._appender.last_time_us
+        if yielding is None or last_us >= yielding.before_us:
+            return 0
+        is_forced = last_us < yielding.forced_before_us
+        return self.yieldable_to if is_forced else min(self.yieldable_to, yielding.groups_floor)
 
     def _end_unwritten(self) -> bool:
         """Ends the open segment if it is idle, or blocked by read-only bookies. Returns whether it did."""
@@ -448,8 +468,11 @@ class Trimmer:
             await self._reads.learn_sizes(self._chain.start_offset if floor is None else floor)
         spare_bytes = self.spare_bytes(self._chain.start_offset, floor) + self.following_bytes
         found = OldestSegments(oldest, next_time_us, spare_bytes, self._shard.record.kept_from)
-        unsubscribed_us = self._shard.settings.retention_unsubscribed_us
-        return droppable_below(found, floor, self.rules, unsubscribed_us, self.time_us(), only_hidden=self.only_hidden)
+        default_us = self._shard.settings.default_retention_us
+        boundary = droppable_below(found, floor, self.rules, default_us, self.time_us(), by_default=self.by_default)
+        if self.yielding is None:
+            return boundary
+        return max(boundary, yielded_below(found, self.yieldable_to, self.yielding))
 
     async def _next_time_us(self, oldest: tuple[Segment, ...]) -> int:
         """Returns an upper bound on the time of the last write to these segments, or 0 if it is not known."""

@@ -74,4 +74,5 @@ def _may_wait(shard: ServedShard) -> bool:
     rules = shard.log.keeping
     if rules is not DEFAULT_RULES:
         rules = replace(rules, retention_us=0, retention_bytes=0, exact_retention=False, erases=False)
+        rules = replace(rules, drops_finished=False, is_kafka_default=False)
     return rules == DEFAULT_RULES and not shard.log.record.archive and not shard.log.trimmer.awaited_cursors

@@ -174,6 +174,7 @@ def show(description: TopicDescription, segments: bool) -> None:
             ("topic", description.topic),
             ("epoch", description.epoch),
             ("subscriptions", ", ".join(description.subscriptions)),
+            *([("reaches back to", description.oldest)] if description.oldest else []),
             *([("producers", "exclusive")] if description.exclusive else []),
         ]
     )

@@ -24,10 +24,8 @@ from magnetar.cli.framework.command import (
     WhereOption,
     run_with_client,
 )
-from magnetar.cli.framework.drop_warnings import warn_of_first_subscription
 from magnetar.cli.framework.output import note
-from magnetar.cli.framework.position import parse_position, parse_where
-from magnetar.cli.framework.undo_hint import UndoHint
+from magnetar.cli.framework.position import parse_start, parse_where
 from magnetar.cli.framework.waiting import explaining_reads
 from magnetar.wire.topic_patterns import is_pattern
 
@@ -87,7 +85,7 @@ def consume(
     start: Annotated[
         str | None,
         typer.Option(
-            "--from", "-o", help="Where a new subscription begins: latest (default), earliest or an ISO 8601 time."
+            "--from", "-o", help="Where a new subscription begins: unfinished (default), earliest, latest or a time."
         ),
     ] = None,
     where: WhereOption = None,
@@ -103,7 +101,7 @@ def consume(
     """Prints and acknowledges the messages of a subscription, until Ctrl-C, --count or --no-wait stops it."""
     if dry_run and is_pattern(topic):
         raise typer.BadParameter("--dry-run does not accept a pattern: name one topic")
-    position = parse_position(start or "latest", message_ids=False)
+    position = parse_start(start or "unfinished")
     options = PrintOptions(topic, subscription, type, position, count, no_wait, output, timeout, parse_where(where))
 
     async def body(client: Client) -> None:
@@ -123,15 +121,7 @@ async def _report_what_exists(client: Client, options: PrintOptions, *, from_giv
             return  # A group of Kafka clients has its own positions.
     except SubscriptionNotFound:
         if not from_given and may_create:
-            note(
-                f"subscription {options.subscription} is new and receives only messages published from now on; "
-                f"`magnetar subscriptions seek {options.topic} {options.subscription} --to earliest` moves it to the "
-                "first message"
-            )
-        if may_create and await warn_of_first_subscription(client, options.topic, options.start, options.where):
-            undo = UndoHint(options.topic, dry_run=False)
-            await undo.prepare(client)
-            undo.show()  # The command may run until it is killed, so the line cannot wait for its end.
+            note(f"subscription {options.subscription} is new, and begins at the oldest unfinished message")
         return
     except TopicNotFound as unknown:
         meant = re.search(r"did you mean .*?\?", str(unknown))

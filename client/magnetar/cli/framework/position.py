@@ -21,6 +21,13 @@ def parse_position(text: str, *, message_ids: bool) -> Position:
         raise CommandFailed(str(error), EXIT_USAGE) from None
 
 
+def parse_start(text: str) -> Position:
+    """Parses the start of a new subscription: unfinished, earliest, latest or a time. Raises CommandFailed."""
+    from magnetar.client import UNFINISHED
+
+    return UNFINISHED if text.strip() == "unfinished" else parse_position(text, message_ids=False)
+
+
 def parse_time(text: str, *, is_past: bool = False) -> datetime:
     """Parses a time, which is UTC unless it has an offset. Raises CommandFailed."""
     from magnetar.text import position

@@ -71,6 +71,7 @@ class ShardDescription:
         dirty_bytes: The approximate size of the messages that await compaction.
         compaction_problem: What keeps those messages from being compacted, or None.
         end_known: If false, no owner described the shard, so `end_offset` and the sizes may omit the newest messages.
+        oldest: The approximate publish time of the oldest stored message. None if there is none, or it is not known.
     """
 
     shard: int
@@ -88,6 +89,7 @@ class ShardDescription:
     dirty_bytes: int = 0
     compaction_problem: str | None = None
     end_known: bool = True
+    oldest: datetime | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -156,6 +158,11 @@ class TopicDescription:
     cuts: tuple[PastCut, ...] = ()
     partitions: tuple[int, ...] = ()
     exclusive: bool = False
+
+    @property
+    def oldest(self) -> datetime | None:
+        """The approximate publish time of the oldest stored message. None if there is none, or it is not known."""
+        return min((shard.oldest for shard in self.shards if shard.oldest), default=None)
 
 
 @dataclass(frozen=True, slots=True)
@@ -656,6 +663,7 @@ def _shard_description(shard: admin_pb2.ShardDescription) -> ShardDescription:
         SegmentDescription(s.ledger_id, s.first_offset, s.messages, s.bytes, _ledger_state(s.state), tuple(s.ensemble))
         for s in shard.segments
     )
+    oldest_us = shard.archive.start_time_us or shard.local_since_us
     return ShardDescription(
         shard.shard_id,
         (shard.first_slot, shard.last_slot),
@@ -672,6 +680,7 @@ def _shard_description(shard: admin_pb2.ShardDescription) -> ShardDescription:
         shard.dirty_bytes,
         shard.compaction_problem or None,
         not shard.end_unknown,
+        from_microseconds(oldest_us) if oldest_us and shard.end_offset > shard.start_offset else None,
     )
 
 

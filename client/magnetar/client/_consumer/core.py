@@ -140,17 +140,6 @@ class ConsumerCore(ConsumerStatus, ABC):
         else:
             log.info("the consumer has no `where`, so it uses the filter that the subscription has %s", details)
 
-    def _report_passed(self) -> None:
-        """Warns if a new subscription skipped messages by starting at the end, which may surprise the user."""
-        if passed := sum(topic.passed_messages for topic in self.by_topic):
-            log.warning(
-                "the new subscription starts at the end of the topic, so %s not delivered: to get earlier messages, "
-                "call seek(EARLIEST) once, because start= applies only when a subscription is created "
-                "(topic=`%s` subscription=`%s`)",
-                "1 earlier message is" if passed == 1 else f"{passed:,} earlier messages are",
-                self.topic, self.subscription,
-            )  # fmt: skip
-
     # --- all topics as one ---
 
     @property
@@ -477,7 +466,6 @@ class SingleTopic(ConsumerCore):
 
     async def open(self, check: Callable[[Layout], None]) -> None:
         await self.topic_consumer.open(check)
-        self._report_passed()
 
     async def _stop_topics(self) -> None:
         await self.topic_consumer.stop()

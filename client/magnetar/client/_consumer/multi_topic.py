@@ -27,7 +27,7 @@ from magnetar.client._transport.broker_error import BrokerError
 from magnetar.client._transport.lookup import Layout
 from magnetar.client.errors import InvalidArgument, MagnetarError, RetriableError, TopicNotFound
 from magnetar.client.message import MessageBatch
-from magnetar.client.positions import EARLIEST, start_position
+from magnetar.client.positions import EARLIEST, start_of_subscription
 from magnetar.runtime.shielding import shield
 from magnetar.runtime.tasks import TaskSet
 from magnetar.v1 import broker_pb2, metadata_pb2
@@ -229,7 +229,6 @@ class SeveralTopics(ConsumerCore):
                 break  # No topic opened within the timeout, so the rest are treated as unreachable.
         if not self.parts:
             log.warning("no topic matches yet, waiting for the first one (topics=`%s`)", self.topic)
-        self._report_passed()
 
     async def _stop_topics(self) -> None:
         tasks = [*self._tasks, *self._openings.values()]
@@ -271,7 +270,7 @@ class SeveralTopics(ConsumerCore):
                 log.info(
                     "the consumer started to read a new topic (topic=`%s` subscription=`%s`)", topic, self.subscription
                 )
-            self._begin(topic, start_position(EARLIEST) if is_new else self.topic_settings.start, create=False)
+            self._begin(topic, start_of_subscription(EARLIEST) if is_new else self.topic_settings.start, create=False)
         if response.left_out:
             log.error(
                 "%d matching topics are not read because a consumer can have at most %d topics: divide the pattern "
@@ -352,7 +351,7 @@ class SeveralTopics(ConsumerCore):
             return
         self._end(part.topic)
         if isinstance(error, TopicNotFound) and self._wanted.exists(part.topic):
-            self._begin(part.topic, start_position(EARLIEST), create=False)
+            self._begin(part.topic, start_of_subscription(EARLIEST), create=False)
         else:
             self._leave_out(part.topic, error)
         self._fail_without_topics()

@@ -18,6 +18,7 @@ from functools import partial
 from typing import NamedTuple, Protocol
 
 from magnetar.client._consumer.buffer_watch import BufferWatch
+from magnetar.client._consumer.default_start import check_consumer_start
 from magnetar.client._consumer.receive_queue import ReceiveQueue
 from magnetar.client._consumer.status import ConsumerStatus
 from magnetar.client._consumer.worker import TopicSlot
@@ -35,7 +36,16 @@ from magnetar.client._transport.reconnect import LinkContext
 from magnetar.client._transport.rpc import ADMIN_SERVICE
 from magnetar.client.errors import ClusterUnavailable, InvalidArgument, MagnetarError
 from magnetar.client.message import Message, MessageBatch
-from magnetar.client.positions import EARLIEST, LATEST, ReceivedShard, ShardPosition, position_before, start_position
+from magnetar.client.positions import (
+    EARLIEST,
+    LATEST,
+    UNFINISHED,
+    ReceivedShard,
+    ShardPosition,
+    position_before,
+    start_of_subscription,
+    start_position,
+)
 from magnetar.runtime.backoff import ExponentialBackoff
 from magnetar.runtime.tasks import TaskSet
 from magnetar.v1 import controls_pb2, metadata_pb2
@@ -162,6 +172,8 @@ class TopicConsumer:
         check(layout)
         if self.unknown_starts:
             await self._cluster.layouts.check_retired(self.topic, self.unknown_starts)
+        if self._start.unfinished and not layout.knows_finished:
+            await check_consumer_start(self._cluster.brokers, self.topic, self.core.subscription)
         if self.letters is not None:
             await self.letters.open()
         host = socket.gethostname()[:HOST_CHARACTERS_MAX]
@@ -173,6 +185,7 @@ class TopicConsumer:
             async with asyncio.timeout(SEALED_S_MAX):
                 await self._opened(self.fetchers.keys)
         await self._opened(lambda: self._open & self.fetchers.keys())
+        self._log_start()
 
     async def _first_layout(self) -> Layout:
         get = partial(self._cluster.layouts.get, self.topic, timeout_s=self._cluster.timeout_s, for_reading=True)
@@ -182,11 +195,15 @@ class TopicConsumer:
             return await get(create=self._create, accepts_stale=False)
         return layout
 
-    @property
-    def passed_messages(self) -> int:
-        """The number of messages that a new subscription skipped by starting at the end of the topic."""
-        is_new = self._start == start_position(LATEST) and any(f.created_subscription for f in self.fetchers.values())
-        return sum(fetcher.passed_messages for fetcher in self.fetchers.values()) if is_new else 0
+    def _log_start(self) -> None:
+        """Logs where the subscription begins, if this consumer has created it."""
+        if any(fetcher.created_subscription for fetcher in self.fetchers.values()):
+            passed = sum(fetcher.passed_messages for fetcher in self.fetchers.values())
+            where = f"after {passed:,} of the stored messages" if passed else "at the topic's oldest message"
+            log.info(
+                "the new subscription begins %s (topic=`%s` subscription=`%s`)",
+                where, self.topic, self.core.subscription,
+            )  # fmt: skip
 
     async def _opened(self, shards: Callable[[], Iterable[int]]) -> None:
         """Waits until the fetchers of these shards are connected, and the client knows all shards of the subscription.
@@ -377,7 +394,7 @@ class TopicConsumer:
         shard_id = fetcher.shard_id
         if (location := self._layout.shard(shard_id)) is None:
             return  # Adopting the layout has retired the fetcher.
-        self.starts = {**self.starts, shard_id: start_position(EARLIEST)}
+        self.starts = {**self.starts, shard_id: self._later_start}
         fetcher.retire()
         if self.core.assignment is not None:
             self.core.assignment.lose(shard_id)
@@ -392,7 +409,15 @@ class TopicConsumer:
         # A shard that appears later is a child of shards that were read, so all its messages are new. This matters only
         # for readers: the broker decides where a subscription starts in such a shard.
         is_first = fetcher.shard_id in self._first and not fetcher.opened_once
-        return self.starts.get(fetcher.shard_id) or (self._start if is_first else start_position(EARLIEST))
+        return self.starts.get(fetcher.shard_id) or (self._start if is_first else self._later_start)
+
+    @property
+    def _later_start(self) -> metadata_pb2.StartPosition:
+        """The start after opening. A subscription needs one if a restore or a failover has lost its record."""
+        if not self.core.subscription:
+            return start_position(EARLIEST)
+        skips_history = self._start.unfinished or self._start == start_position(LATEST)
+        return start_of_subscription(UNFINISHED if skips_history else EARLIEST)
 
     def shard_ended(self, fetcher: ShardFetcher) -> None:
         if fetcher.shard_id in self._open:

@@ -47,7 +47,7 @@ from magnetar.client.errors import (
 )
 from magnetar.client.message import MessageBatch
 from magnetar.client.message_id import MessageId
-from magnetar.client.positions import EARLIEST, start_position
+from magnetar.client.positions import UNFINISHED, start_of_subscription
 from magnetar.runtime.tasks import TaskSet
 from magnetar.v1 import metadata_pb2
 from magnetar.wire.compression import Codec
@@ -152,7 +152,7 @@ class DeadLetters:
             topic=self.topic,
             subscription=REDRIVE,
             type=metadata_pb2.SUBSCRIPTION_TYPE_STREAM,
-            start=start_position(EARLIEST),
+            start=start_of_subscription(UNFINISHED),
         )
         # A client with only the produce permission may not create the subscription. It does not need to, because the
         # broker created the subscription together with the topic.

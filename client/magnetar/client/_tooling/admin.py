@@ -5,7 +5,6 @@ from datetime import datetime
 
 from magnetar.client._admin.access import AccessAction, collecting_warnings
 from magnetar.client._admin.archives import checked_number, location_of
-from magnetar.client._admin.definitions.drops import drops_once_subscribed, has_messages
 from magnetar.client._admin.definitions.keys import values_of as policy_values
 from magnetar.client._admin.definitions.policy_changes import PolicyChange
 from magnetar.client._admin.definitions.steps import cause_of_drop
@@ -53,9 +52,7 @@ __all__ = [
     "create_on_first_use",
     "dead_letter_origin",
     "describe_former_shards",
-    "drops_once_subscribed",
     "first_unacknowledged",
-    "has_messages",
     "is_compacted",
     "location_of",
     "policy_values",

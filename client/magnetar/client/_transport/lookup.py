@@ -78,6 +78,7 @@ class Layout:
     has_partitions: bool = False
     has_pulsar_keys: bool = False
     partition_shards: tuple[int, ...] = ()
+    knows_finished: bool = True
     is_stale: bool = False
     follows_other_cluster: bool = False
 
@@ -97,7 +98,7 @@ class Layout:
         by_slot = tuple(sorted(shards, key=lambda shard: shard.first_slot))
         rules = layout.requires_keys, layout.batch_bytes_max, layout.message_bytes_max
         partitioning = layout.has_partitions, layout.has_pulsar_keys, tuple(layout.partition_shards)
-        return cls(layout.topic, layout.epoch, by_slot, layout.created_us, *rules, *partitioning)
+        return cls(layout.topic, layout.epoch, by_slot, layout.created_us, *rules, *partitioning, layout.knows_finished)
 
     def shard(self, shard_id: int) -> ShardLocation | None:
         return self._by_id.get(shard_id)

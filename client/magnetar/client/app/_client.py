@@ -23,7 +23,7 @@ from magnetar.client.app._producer import SharedProducer
 from magnetar.client.client import FROM_ENVIRONMENT
 from magnetar.client.errors import InvalidArgument
 from magnetar.client.message import Message
-from magnetar.client.positions import EARLIEST, Start
+from magnetar.client.positions import UNFINISHED, Start
 from magnetar.client.producer import PENDING_BYTES_DEFAULT, Compression, KeyHash
 from magnetar.client.schema import SchemaLike, SchemaOf, SentT, ValueT
 
@@ -80,13 +80,10 @@ class SharedClient:
         *,
         subscription: str,
         schema: SchemaOf[ValueT] | None = None,
-        start: Start = EARLIEST,
+        start: Start = UNFINISHED,
         **options: Any,
     ) -> SharedQueueConsumer[ValueT]:
-        """Declares a queue consumer for `run`. See `magnetar.client.Client.queue_consumer` for the options.
-
-        A new subscription starts at EARLIEST, so that its first worker gets the stored jobs.
-        """
+        """Declares a queue consumer for `run`. See `magnetar.client.Client.queue_consumer` for the options."""
         inspect.signature(sync.Client.queue_consumer).bind(self, topic, subscription=subscription, **options)
         options |= {"schema": schema, "start": start}
         return SharedQueueConsumer(self._connection, topic, checked_name("subscription", subscription), options)

@@ -4,7 +4,7 @@
         with client.producer("clicks") as producer:
             message_id = producer.send(b"payload", key="user-1")
 
-        with client.stream_consumer("clicks", subscription="audit", start=EARLIEST) as consumer:
+        with client.stream_consumer("clicks", subscription="audit") as consumer:
             for message in consumer:
                 consumer.ack(message)
 
@@ -14,7 +14,7 @@ The coroutines of `magnetar.client` are blocking calls here, and receipts and ac
 
 from typing import TYPE_CHECKING
 
-from magnetar.client import _lazy
+from magnetar.client import UNFINISHED, _lazy
 from magnetar.client._core.dead_letters import DeadLetter
 from magnetar.client._fetcher.nacks import Backoff
 from magnetar.client._producer.batching import Batching
@@ -87,6 +87,7 @@ if TYPE_CHECKING:
 __all__ = [
     "EARLIEST",
     "LATEST",
+    "UNFINISHED",
     "AccessControl",
     "AccessTokens",
     "Admin",

@@ -37,7 +37,7 @@ from magnetar.client.errors import (
 from magnetar.client.message import Message
 from magnetar.client.positions import (
     EARLIEST,
-    LATEST,
+    UNFINISHED,
     Edge,
     Start,
 )
@@ -164,7 +164,7 @@ class Client(OnlyBlocking):
         subscription: str,
         where: Where | None = None,
         by_priority: bool = False,
-        start: Start = LATEST,
+        start: Start = UNFINISHED,
         create: bool = True,
         on_shards: OnShards | None = None,
         release_timeout: float | timedelta | None = None,
@@ -201,7 +201,7 @@ class Client(OnlyBlocking):
         dead_letter: DeadLetter | None = None,
         ack_timeout: Duration | None = None,
         prefetch: int | None = None,
-        start: Start = LATEST,
+        start: Start = UNFINISHED,
         create: bool = True,
         schema: SchemaOf[ValueT] | None = None,
         timeout: float | None = None,

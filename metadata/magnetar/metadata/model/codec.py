@@ -883,7 +883,7 @@ def start_position_to_message(start: StartPosition) -> pb.StartPosition:
         return pb.StartPosition(shards=pb.ShardOffsets(offsets=dict(start.offsets)))
     if isinstance(start, AtTime):
         return pb.StartPosition(time_us=start.time_us)
-    return pb.StartPosition(earliest=start is Anchor.EARLIEST)
+    return pb.StartPosition(earliest=start is not Anchor.LATEST, unfinished=start is Anchor.UNFINISHED)
 
 
 def start_position_from_message(message: pb.StartPosition) -> StartPosition:
@@ -895,6 +895,8 @@ def start_position_from_message(message: pb.StartPosition) -> StartPosition:
         return AtOffsets(tuple(sorted(message.shards.offsets.items())))
     if kind == "time_us":
         return AtTime(message.time_us)
+    if message.unfinished:
+        return Anchor.UNFINISHED
     return Anchor.EARLIEST if message.earliest else Anchor.LATEST
 
 

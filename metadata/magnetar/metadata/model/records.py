@@ -830,6 +830,8 @@ class TopicRecord:
 class Anchor(Enum):
     EARLIEST = "earliest"
     LATEST = "latest"
+    UNFINISHED = "unfinished"
+    """The oldest message that is not finished (see `managed_log/cursors/cursor.py`)."""
 
 
 @dataclass(frozen=True, slots=True)

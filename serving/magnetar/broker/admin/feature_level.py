@@ -12,8 +12,9 @@ from magnetar.metadata.cluster.feature_level import EnabledFeatures, raise_level
 from magnetar.metadata.model.access_records import AccessMode
 from magnetar.metadata.model.keyspace import Keyspace
 from magnetar.metadata.model.levels import FEATURE_LEVELS, NEWEST_LEVEL, SAFE_DEFAULTS, Versions
+from magnetar.metadata.model.undo import UndoSettings, encode_undo
 from magnetar.metadata.outage import read_or_recall
-from magnetar.metadata.store import MetadataStore
+from magnetar.metadata.store import MetadataStore, Put, absent
 from magnetar.node.authorization import Rule
 from magnetar.node.declarations import rpc
 from magnetar.node.rpc import Context
@@ -28,7 +29,9 @@ class LevelAdmin:
         features: EnabledFeatures,
         has_session: Callable[[], bool],
         open_gateways: Callable[[], Awaitable[list[str]]],
+        now_us: Callable[[], int],
     ) -> None:
+        self._now_us = now_us
         self._open_gateways = open_gateways
         self._features = features
         self._has_session = has_session
@@ -56,6 +59,8 @@ class LevelAdmin:
                 )
             if versions.level < FEATURE_LEVELS[SAFE_DEFAULTS] <= possible:
                 await self._check_no_open_ports()
+                if not request.dry_run:
+                    await self._enable_undo()
             if not request.dry_run:
                 await raise_level(self._store, self._keyspace, possible)
             versions = replace(versions, level=possible)
@@ -66,6 +71,11 @@ class LevelAdmin:
             outdated_brokers=outdated,
             outdated_bookies=old_bookies,
         )
+
+    async def _enable_undo(self) -> None:
+        """Gives an upgraded cluster the undo settings of a new one, unless an operator has chosen any."""
+        key = self._keyspace.undo()
+        await self._store.txn([absent(key)], [Put(key, encode_undo(UndoSettings(since_us=self._now_us())))])
 
     async def _check_no_open_ports(self) -> None:
         """Refuses a level at which a running server would not start again."""

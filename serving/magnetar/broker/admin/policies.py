@@ -1,7 +1,7 @@
 """Admin handler for the policy of a topic, a namespace or the cluster."""
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, replace
 
 from magnetar.broker.health.copies import CopyFindings, promises_in
@@ -11,7 +11,17 @@ from magnetar.broker_api.size_limits import SizeLimits
 from magnetar.catalog.compaction import check_compactable, check_lags, is_only_requested, with_operator_values
 from magnetar.catalog.errors import namespace_name, operation_refused, topic_name
 from magnetar.catalog.placement import bookies_needed, check_placement, placement_for
-from magnetar.catalog.policy import DEFAULT, InvalidPolicy, changed, check, default_of, resolved, why_never_offloaded
+from magnetar.catalog.policy import (
+    DEFAULT,
+    InvalidPolicy,
+    changed,
+    check,
+    default_of,
+    keeps_no_history,
+    resolved,
+    retention_rules,
+    why_never_offloaded,
+)
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.catalog.updates import update_topic
 from magnetar.ledger.placement.ensemble import members_possible
@@ -66,7 +76,9 @@ class PolicyAdmin:
         tier: TierService,
         sizes: SizeLimits,
         cache: RecordCache,
+        default_retention_us: Callable[[], int],
     ) -> None:
+        self._default_retention_us = default_retention_us
         self._cache = cache
         self._topics = topics
         self._policies = topics.policies
@@ -113,13 +125,20 @@ class PolicyAdmin:
         names_placement = values.placement != PlacementPolicy() or not {"replicas", "racks"}.isdisjoint(request.unset)
         return pb.ConfigurePolicyResponse(
             scaling=scaling_policy_to_message(applied.scaling),
-            keeping=retention_policy_to_message(applied.keeping),
+            keeping=retention_policy_to_message(self._shown(applied, sources, record)),
             placement=placement_policy_to_message(replace(applied.placement, replicas=replicas)),
             tiering=tiering_policy_to_message(applied.tiering),
             geo=geo_policy_to_message(applied.geo),
             sources=sources,
             below_policy=await self._below_policy(record, namespace, scopes) if names_placement else None,
         )
+
+    def _shown(self, applied: Policy, sources: Mapping[str, str], record: TopicRecord | None) -> RetentionPolicy:
+        """Fills in the default retention, where it applies."""
+        is_set = sources["retention"] != "default" or (record is not None and keeps_no_history(record))
+        if not retention_rules(applied, is_set=is_set).has_default:
+            return applied.keeping
+        return replace(applied.keeping, retention_us=self._default_retention_us())
 
     async def _below_policy(
         self, record: TopicRecord | None, namespace: str, scopes: dict[str, Policy]

@@ -99,6 +99,8 @@ class AdministeredBroker(OwningBroker, Protocol):
     group_reports: GroupReports
     geo: GeoReplication
 
+    def default_retention_us(self) -> int: ...
+
     @property
     def is_cut_off(self) -> bool: ...
 
@@ -150,7 +152,17 @@ def admin_parts(
         *(owners, tier, open_ledgers, storage, groups),
         TopicAdmin(topics, broker.partitions, records, owners, broker.delete_topic, unused, namespace_seen),
         reshards,
-        PolicyAdmin(topics, store, keyspace, bookies, replicas, broker.tier, broker.sizes, broker.record_cache),
+        PolicyAdmin(
+            topics,
+            store,
+            keyspace,
+            bookies,
+            replicas,
+            broker.tier,
+            broker.sizes,
+            broker.record_cache,
+            broker.default_retention_us,
+        ),
         CompactionAdmin(topics, owners),
         LimitAdmin(topics.limits),
         SubscriptionAdmin(topics, owners, groups, now_us),
@@ -165,7 +177,7 @@ def admin_parts(
         PortChecks(settings, store, keyspace, bookies, reports),
         bookie_admin,
         RepairAdmin(store, keyspace, broker.tier.access, broker.traffic.paces),
-        LevelAdmin(store, keyspace, broker.features, lambda: not broker.is_cut_off, storage.open_gateways),
+        LevelAdmin(store, keyspace, broker.features, lambda: not broker.is_cut_off, storage.open_gateways, now_us),
         TrafficAdmin(reports, own_loads, broker.lag_task.unattended),
         OverviewAdmin(settings, records, keyspace, reports, open_ledgers, groups, own_loads),
         RebalanceAdmin(topics, rebalances, shard_operations, bookie_admin, bookies, store, keyspace),

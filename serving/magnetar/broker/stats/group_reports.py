@@ -10,7 +10,7 @@ from magnetar.broker.stats.reports import BrokerReports
 from magnetar.broker.stats.shard_owners import ShardOwners
 from magnetar.broker_api.groups import GroupHooks
 from magnetar.catalog.errors import operation_refused, subscription_not_found, topic_name
-from magnetar.catalog.internal_topics import KAFKA_GROUPS
+from magnetar.catalog.internal_topics import KAFKA_GROUP_SHARDS, KAFKA_GROUPS
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.node.authorization import Rule
 from magnetar.node.declarations import Changes, rpc
@@ -35,7 +35,9 @@ class GroupReports:
         return await self._report(topic_name(request.topic), request.group)
 
     async def _report(self, topic: str, group: str) -> pb.ReportGroupsResponse:
-        return pb.ReportGroupsResponse(groups=await self.own.describe(topic, group))
+        before = self.own.coordinated()
+        groups = await self.own.describe(topic, group)
+        return pb.ReportGroupsResponse(groups=groups, coordinated=before & self.own.coordinated())
 
     async def _report_names(self) -> pb.ReportGroupsResponse:
         return pb.ReportGroupsResponse(names=await self.own.names())
@@ -61,6 +63,20 @@ class GroupReports:
         if problem is not None:
             raise unavailable(f"a broker did not report its consumer groups: try again (cause=`{problem.message}`)")
         return None
+
+    async def offsets(self, topic: str) -> dict[str, dict[int, int]] | None:
+        """Returns each group's offsets in the topic, by shard, or None if a group may be missing. Raises RpcError."""
+        stored = await self._topics.find(KAFKA_GROUPS)
+        if stored is None:
+            return {} if await self._topics.is_gone(KAFKA_GROUPS) else None
+        request = pb.ReportGroupsRequest(topic=topic)
+        reports = await self._reports.collect("ReportGroups", request, lambda: self._report(topic, ""))
+        found = [report for report in reports.values() if not isinstance(report, RpcError)]
+        # A coordinator that is being replaced is in no report.
+        if len({shard_id for report in found for shard_id in report.coordinated}) < KAFKA_GROUP_SHARDS:
+            return None
+        groups = (group for report in found for group in report.groups)
+        return {group.subscription: {one.shard_id: one.floor for one in group.shards} for group in groups}
 
     async def no_subscription(self, topic: str, name: str) -> RpcError:
         """Returns the error for an admin request on a missing subscription.

@@ -33,8 +33,13 @@ class Contents:
     stays_compacted: bool
 
 
-def kept_settings(former: RetentionPolicy, contents: Contents) -> set[str]:
-    """Returns the names of the harmless settings among `restore.RESET`. `former` includes the inherited values."""
+def kept_settings(former: RetentionPolicy, contents: Contents, default_us: int = 0) -> set[str]:
+    """Returns the names of the harmless settings among `restore.RESET`.
+
+    Args:
+        former: The policy, including the inherited values.
+        default_us: How long the default retention keeps finished messages, or 0 if it does not apply.
+    """
 
     def outlasts(period_us: int | None, age_us: int | None) -> bool:
         return age_us is None or age_us + GRACE_US < (period_us or 0)
@@ -42,7 +47,7 @@ def kept_settings(former: RetentionPolicy, contents: Contents) -> set[str]:
     fits = contents.shard_bytes <= (former.retention_bytes or 0)
     keeps_by_size = fits and bool(former.retention_bytes) and not former.retention_us
     is_harmless = {
-        "retention": contents.is_held or keeps_by_size or outlasts(former.retention_us, contents.age_us),
+        "retention": contents.is_held or keeps_by_size or outlasts(former.retention_us or default_us, contents.age_us),
         "retention_bytes": contents.is_held or fits or not former.retention_bytes,
         "ttl": not former.ttl_us or outlasts(former.ttl_us, contents.age_us),
         "quota_bytes": former.quota_action is not QuotaAction.DROP_OLDEST

@@ -84,7 +84,9 @@ class Resolver:
         is_schedule: Callable[[str], bool],
         names: KnownTopicNames,
         kafka_namespace: str,
+        knows_finished: Callable[[], bool],
     ) -> None:
+        self._knows_finished = knows_finished
         self._kafka_namespace = kafka_namespace
         self._names = names
         self._is_schedule = is_schedule
@@ -197,7 +199,7 @@ class Resolver:
             return
         if await self._topics.subscriptions.get(topic, REDRIVE) is None:
             try:
-                await self._topics.subscriptions.create(topic, REDRIVE, SubscriptionType.STREAM, Anchor.EARLIEST)
+                await self._topics.subscriptions.create(topic, REDRIVE, SubscriptionType.STREAM, Anchor.UNFINISHED)
             except RpcError as refused:
                 if refused.reason != common_pb2.ERROR_REASON_ALREADY_EXISTS:
                     raise
@@ -364,6 +366,7 @@ class Resolver:
             epoch=record.layout_epoch,
             created_us=record.created_us,
             requires_keys=rules_of(record, self._topics.policies.known).compaction is not None,
+            knows_finished=self._knows_finished(),
             has_partitions=bool(record.partitions),
             has_pulsar_keys=record.has_pulsar_keys,
             partition_shards=partition_shards(record) if record.partitions else (),

@@ -144,6 +144,7 @@ class LaterChanges(CursorReplay):
         """Returns the cursors of the restored time, each in its last known state before a seek or a deletion."""
         table = CursorTable()
         table.cursors.update(then.cursors)
+        table.finished_mark = then.finished_mark
         for record in subscriptions:
             key, cursor = (record.name, record.subscription_id), then.cursors.get(record.name)
             ended = self._stretches.get(key, {}).get(0 if cursor is None else cursor.positions)
@@ -186,6 +187,7 @@ def restored_cursors(
         published: For a schedule, the messages that it has published since. The restored topic has them already.
     """
     table = CursorTable()
+    table.finished_mark = 0 if old is None else old.finished_mark
     for record in subscriptions:
         if shard.shard_id in record.excluded_shards:
             continue

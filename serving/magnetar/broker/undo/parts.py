@@ -1,5 +1,6 @@
 """The parts of a broker that undo uses."""
 
+from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from magnetar.broker.stats.shard_owners import ShardOwners
@@ -20,6 +21,7 @@ class UndoParts:
     settings: LogSettings
     owners: ShardOwners
     groups: GroupHooks
+    default_retention_us: Callable[[], int]
     room: Room = field(default_factory=Room)
 
     async def history(self, at_us: int | None) -> History:

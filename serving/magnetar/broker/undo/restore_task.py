@@ -37,7 +37,7 @@ from magnetar.broker.undo.shard_copy import OpenTransactions, ShardCopier
 from magnetar.broker.undo.survey import OldTopic, ShardPlan, Survey, check_accepted, note_pauses
 from magnetar.catalog.errors import operation_refused, too_many_changes, topic_name
 from magnetar.catalog.geo_records import namespace_of
-from magnetar.catalog.policy import policy_of
+from magnetar.catalog.policy import policy_of, rules_of
 from magnetar.catalog.topic_cache import CAS_ATTEMPTS
 from magnetar.managed_log.errors import UploadBlocked
 from magnetar.metadata import listing
@@ -134,7 +134,9 @@ class TopicRestoreAt:
         groups = GroupOffsets(self._undo, olds[0], report, accepts_loss=request.accept_loss)
         if not request.subscription:
             contents = olds[0].contents(parts.now_us(), has_former_name=self._has_former_name)
-            self._kept_settings = kept_settings(former.keeping, contents)
+            has_default = rules_of(replace(olds[0].record, topic=request.topic), policies).has_default
+            default_us = self._undo.default_retention_us() if has_default else 0
+            self._kept_settings = kept_settings(former.keeping, contents, default_us)
             await self._note_differences(olds, groups)
         if request.dry_run:
             async with self._limits.admit(request.topic, self._creator(olds[0])):

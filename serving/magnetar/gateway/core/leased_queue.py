@@ -91,7 +91,7 @@ class LeasedQueue:
         consumer = client.queue_consumer(
             subscription.topic,
             subscription=subscription.name,
-            start="earliest" if start is None else start,
+            start="latest" if start is None else start,
             create=start is not None,
             where=dict(options.where),
             key_ordered=options.key_ordered,

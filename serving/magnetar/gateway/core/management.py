@@ -15,14 +15,14 @@ from magnetar.client import (
 )
 from magnetar.client._tooling.admin import PolicyValues, create_on_first_use
 from magnetar.client.errors import ClusterUnavailable
-from magnetar.client.positions import EARLIEST, LATEST
+from magnetar.client.positions import EARLIEST, LATEST, UNFINISHED
 from magnetar.gateway.core.callers import Callers
 from magnetar.gateway.core.errors import shown
 from magnetar.gateway.core.receipts import Subscription
 from magnetar.gateway.settings import KEPT_S_MAX
 from magnetar.wire.names import SCHEDULE_SUBSCRIPTION, is_name, schedule_of
 
-_STARTS = {"earliest": EARLIEST, "latest": LATEST}
+_STARTS = {"unfinished": UNFINISHED, "earliest": EARLIEST, "latest": LATEST}
 _AFTER_ALL_MESSAGES = datetime(2200, 1, 1, tzinfo=UTC)
 
 
@@ -64,7 +64,7 @@ class Management:
     async def create_subscription(self, subscription: Subscription, start: str) -> None:
         """Creates a queue and its topic unless they exist. If they do, any permission on the topic is enough."""
         if start not in _STARTS:
-            raise InvalidArgument(f"the start must be earliest or latest (start=`{shown(start)}`)")
+            raise InvalidArgument(f"the start must be unfinished, earliest or latest (start=`{shown(start)}`)")
         token, topic, name = subscription
         async with self._callers.client(token) as client:
             if (found := await _summary(client, topic, name, open_only=True)) is None:

@@ -130,7 +130,7 @@ class _Service:
     async def create_subscription(self, data: bytes, context: Any) -> bytes:
         async with self._call("create_subscription", context) as (token, _):
             request = parse(pb.CreateSubscriptionRequest, data)
-            await self._gateway.management.create_subscription(_named(token, request), request.start or "earliest")
+            await self._gateway.management.create_subscription(_named(token, request), request.start or "unfinished")
         return pb.CreateSubscriptionResponse().SerializeToString()
 
     async def backlog(self, data: bytes, context: Any) -> bytes:

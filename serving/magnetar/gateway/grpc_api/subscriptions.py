@@ -53,7 +53,7 @@ class SubscribeCall:
         options = await self._opening()
         name = checked_name("subscription", options.subscription)
         subscription = Subscription(self._token, full_topic(options.topic), name)
-        start = start_of(options.start or "earliest")
+        start = start_of(options.start or "unfinished")
         if options.type == pb.SUBSCRIPTION_TYPE_STREAM:
             await self._run_stream(subscription, start, options)
         elif options.type in pb.SubscriptionType.values():

@@ -65,7 +65,7 @@ PULL = (
     Parameter("max_messages", "integer", "The maximum number of messages to return.", 1, 1, RECEIVED_MAX),
     Parameter("wait", "number", "Seconds to wait for the first message.", 5, 0, WAIT_S_MAX),
     _VISIBILITY,
-    Parameter("start", "string", f"Where a new subscription starts: {_STARTS}.", "earliest"),
+    Parameter("start", "string", f"Where a new subscription starts: `unfinished`, {_STARTS}.", "unfinished"),
     Parameter(
         "max_deliveries", "integer", "Failed deliveries after which a message moves to `TOPIC.SUBSCRIPTION.dead`.",
         None, 1, DELIVERIES_MAX,
@@ -90,7 +90,9 @@ CREATE_TOPIC = (
     Parameter("ttl", "number", "Seconds after which messages are dropped, even unacknowledged.", None, 1, KEPT_S_MAX),
     Parameter("retention", "number", "Seconds for which messages are kept, even acknowledged.", None, 1, KEPT_S_MAX),
 )
-CREATE_SUBSCRIPTION = (Parameter("start", "string", "Where the queue starts: `earliest` or `latest`.", "earliest"),)
+CREATE_SUBSCRIPTION = (
+    Parameter("start", "string", "Where the queue starts: `unfinished`, `earliest` or `latest`.", "unfinished"),
+)
 PURGE = (Parameter("scheduled", "boolean", "Whether to cancel all scheduled messages of the topic too.", False),)
 
 

@@ -16,6 +16,7 @@ from magnetar.managed_log.cursors.cursor import (
     CursorPiece,
     CursorReplay,
     CursorSeeked,
+    FinishedTo,
     SnapshotPart,
 )
 from magnetar.managed_log.cursors.lease_table import LEASE_BYTES
@@ -70,6 +71,7 @@ def encode_part(part: SnapshotPart) -> bytes:
         producers=part.producers,
         producers_covered_offset=part.covered_offset,
         transactions=map(_store_transactions, part.transactions),
+        finished_to=part.finished_to,
     )
     return cursor_pb2.CursorEntry(snapshot=stored).SerializeToString()
 
@@ -130,6 +132,8 @@ def _store_change(change: CursorChange) -> cursor_pb2.CursorChange:
     if isinstance(change, TransactionSettled):
         settled = cursor_pb2.TransactionSettled(tag=change.tag, committed=change.committed, offsets=change.offsets)
         return cursor_pb2.CursorChange(settled=settled)
+    if isinstance(change, FinishedTo):
+        return cursor_pb2.CursorChange(finished_to=change.offset)
     stored = cursor_pb2.CursorChange(subscription=change.subscription)
     match change:
         case CursorCreated():
@@ -158,6 +162,8 @@ def _store_change(change: CursorChange) -> cursor_pb2.CursorChange:
 def _load_change(stored: cursor_pb2.CursorChange) -> CursorChange:
     if stored.HasField("settled"):
         return TransactionSettled(stored.settled.tag, stored.settled.committed, stored.settled.offsets)
+    if stored.HasField("finished_to"):
+        return FinishedTo(stored.finished_to)
     name = _name(stored.subscription)
     match stored.WhichOneof("change"):
         case "created":
@@ -320,7 +326,7 @@ def _load_part(stored: cursor_pb2.CursorSnapshotPart) -> SnapshotPart:
     pieces = tuple(_load_piece(piece) for piece in stored.cursors)
     place, covered = (stored.snapshot_id, stored.part, stored.parts), stored.producers_covered_offset
     transactions = tuple(map(_load_transactions, stored.transactions))
-    return SnapshotPart(*place, pieces, tuple(stored.producers), covered, transactions)
+    return SnapshotPart(*place, pieces, tuple(stored.producers), covered, transactions, stored.finished_to)
 
 
 def _load_piece(stored: cursor_pb2.CursorState) -> CursorPiece:

@@ -14,6 +14,9 @@ Rules:
 4. A transaction can *hold* messages of a cursor. They become acknowledged if the transaction commits. A seek drops the
    cursor's holds, which has the same effect as if the transactions had committed just before the seek.
    `transactions.py` tracks the messages that transactions publish.
+5. A message is *finished* once the shard has a subscription that clients can see, and the floors of all of them have
+   passed it. It stays finished. Only a cursor's creation, seek or deletion can lower the lowest floor, so the offset is
+   stored just before those changes, and acknowledgements cost nothing extra.
 
 Pure: this module does no I/O.
 """
@@ -129,7 +132,14 @@ class CursorHeld:
     ranges: tuple[Range, ...]
 
 
-CursorChange = CursorCreated | CursorDeleted | CursorAcked | CursorSeeked | CursorHeld | TransactionSettled
+@dataclass(frozen=True, slots=True)
+class FinishedTo:
+    """The messages below this offset are finished (rule 5)."""
+
+    offset: int
+
+
+CursorChange = CursorCreated | CursorDeleted | CursorAcked | CursorSeeked | CursorHeld | TransactionSettled | FinishedTo
 
 
 @dataclass(frozen=True, slots=True)
@@ -172,6 +182,7 @@ class SnapshotPart:
     producers: tuple[bytes, ...] = ()
     covered_offset: int = 0
     transactions: tuple[TransactionPiece, ...] = ()
+    finished_to: int = 0
 
 
 class Cursor:
@@ -466,6 +477,14 @@ class CursorTable:
         self._stored_floors: dict[str, int] = {}
         self.hidden_floor = 0
         """The offset below which the cursors of hidden subscriptions retain no messages. It is not stored."""
+        self.finished_mark = 0
+        """The stored part of `finished_to`."""
+
+    @property
+    def finished_to(self) -> int:
+        """The offset below which all messages are finished (rule 5)."""
+        floors = (cursor.floor for name, cursor in self.cursors.items() if not is_hidden(name))
+        return max(self.finished_mark, min(floors, default=0))
 
     @property
     def waiting(self) -> bool:
@@ -492,6 +511,12 @@ class CursorTable:
             return False
         self._queue(CursorCreated(subscription, subscription_id, type, floor, seeks))
         return True
+
+    def mark_finished(self, offset: int) -> None:
+        """Sets the stored part of `finished_to`. The caller queues a further change, and stores both."""
+        if offset != self.finished_mark:
+            self.finished_mark = offset
+            self._waiting.append(FinishedTo(offset))
 
     def delete(self, subscription: str) -> None:
         self.cursor(subscription)
@@ -659,6 +684,8 @@ class CursorTable:
             case TransactionSettled():
                 self.transactions.apply(change)
                 self._end_holds(change.tag, change.committed)
+            case FinishedTo():
+                self.finished_mark = change.offset
 
     def _apply_created(self, change: CursorCreated) -> None:
         found = self.cursors.get(change.subscription)
@@ -714,6 +741,7 @@ class CursorTable:
                 tuple(item for item in content if isinstance(item, bytes)),
                 covered_offset,
                 tuple(item for item in content if isinstance(item, TransactionPiece)),
+                self.finished_mark,
             )
             for part, content in enumerate(contents)
         ]
@@ -762,6 +790,7 @@ class CursorReplay:
             table.unite(piece)
         for of_transactions in (piece for part in parts for piece in part.transactions):
             table.transactions.unite(of_transactions)
+        table.finished_mark = parts[-1].finished_to
         self.table = table
         self.has_gaps = False
         self.producers = [chunk for part in parts for chunk in part.producers]

@@ -69,13 +69,13 @@ def limits_of(
     floor: int | None = None,
     stable_offset: int = NEVER_US,
     *,
-    only_hidden: bool = False,
+    by_default: bool = False,
 ) -> MergeLimits | None:
-    """Returns None if the shard is not merged. `floor` and `only_hidden` are as in `droppable_below`."""
+    """Returns None if the shard is not merged. `floor` and `by_default` are as in `droppable_below`."""
     is_tiered = rules.offload_after_us is not None
     if rules.compaction is not None or is_tiered or rules.erases or record.state is ShardState.DELETING:
         return None
-    kept_us = rules.kept_us(settings.retention_unsubscribed_us, subscribed=floor is not None and not only_hidden)
+    kept_us = rules.kept_us(settings.default_retention_us, subscribed=floor is not None and not by_default)
     first = max(record.archived_below, record.kept_from, record.compaction.rewritten_to)
     return MergeLimits(
         settings.segment_us,

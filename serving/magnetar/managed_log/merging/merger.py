@@ -125,7 +125,7 @@ class Merger:
         if shard.merging is None or not shard.merging.is_enabled or not trimmer.may_trim or trimmer.is_offloading():
             return None
         facts = trimmer.refresh_rules(), shard.settings, trimmer.floor, trimmer.stable_offset
-        return limits_of(shard.record, *facts, only_hidden=trimmer.only_hidden)
+        return limits_of(shard.record, *facts, by_default=trimmer.by_default)
 
     def _due_us(self, now_us: int) -> int:
         if self._erasable() is not None:
@@ -361,7 +361,7 @@ def unopened_look_again_us(record: ShardRecord, parts: LogParts) -> int:
     segments, settings, now_us = record.segments, parts.settings, parts.now_us()
     if segments and segments[0].merge:
         segments = (*divided(segments[0], earliest_cut(segments[0], settings.segment_us)), *segments[1:])
-    due_us = look_again_us(ClosedLog(segments), DEFAULT_RULES, settings.retention_unsubscribed_us, now_us)
+    due_us = look_again_us(ClosedLog(segments), DEFAULT_RULES, settings.default_retention_us, now_us)
     if parts.merging is None or not parts.merging.is_enabled or record.archive or record.compaction.compacted_to:
         return due_us
     merge_us = next_group(record.segments, MergeLimits(settings.segment_us, settings.segment_bytes), now_us).due_us

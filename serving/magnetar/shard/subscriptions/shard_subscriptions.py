@@ -395,9 +395,9 @@ class SubscribedShard:
                 self.topic, max(revision, self.log.ownership.record_revision), hidden=True
             )
             records = {record.name: record for record in found}
-            for name in [name for name in self.log.cursors if name not in records]:
-                await self._drop_subscription(name)
-            for record in records.values():
+            # Each change of the cursors can finish messages. A renamed subscription must get its cursor before the
+            # former one is dropped, and before a later subscription skips messages.
+            for record in sorted(found, key=lambda record: record.created_us):
                 is_lost = self.log.has_lost_cursors and record.name not in self.log.cursors
                 if not is_lost and self._starts.cold_start_us(record) is not None:
                     self.log.trimmer.awaited_cursors.add(
@@ -405,6 +405,8 @@ class SubscribedShard:
                     )  # Opening the shard must not wait for the object store.
                 else:
                     await self.ensure_cursor(record, was_lost=self.log.has_lost_cursors)
+            for name in [name for name in self.log.cursors if name not in records]:
+                await self._drop_subscription(name)
             await self.follow_policy()
             self.log.trimmer.is_held = False
 
@@ -533,6 +535,8 @@ class SubscribedShard:
             start = start.in_shard(self.shard_id)
         if start is Anchor.EARLIEST:
             return self.log.kept_from
+        if start is Anchor.UNFINISHED:
+            return self.log.unfinished_from
         if start is Anchor.LATEST:
             await self.check_end()
             return self.log.end_offset

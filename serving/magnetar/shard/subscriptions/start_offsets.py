@@ -18,11 +18,13 @@ from magnetar.node.rpc import unavailable
 from magnetar.shard.subscriptions.lineage import ancestors, is_born_later, was_sealed_before
 
 LATEST_BEFORE_S = 10.0
-"""Limits how many messages a subscription that starts at the latest message can miss.
+"""Limits how many messages a subscription that starts at the latest or the oldest unfinished message can miss.
 
 The shard's owner may learn of a new subscription late. Even then, the subscription receives every message that was
 published at least this long after it was created.
 """
+
+_MOVING = Anchor.LATEST, Anchor.UNFINISHED
 
 
 class StartOffsets:
@@ -62,11 +64,7 @@ class StartOffsets:
         if isinstance(record.start, AtOffsets) and await self._was_read(record.start):
             return self._log.end_offset
         floor = await self._position(record.start)
-        if (
-            record.start is Anchor.LATEST
-            and floor > self._log.start_offset
-            and not await self._was_sealed_before(record)
-        ):
+        if record.start in _MOVING and floor > self._log.start_offset and not await self._was_sealed_before(record):
             kept_from_us = (record.begun_us or record.created_us) + int(LATEST_BEFORE_S * 1e6)
             if self._now_us() > kept_from_us:
                 floor = min(floor, await self._log.offset_at(kept_from_us))
@@ -79,7 +77,7 @@ class StartOffsets:
             return None
         if isinstance(record.start, AtTime):
             time_us = record.start.time_us
-        elif record.start is Anchor.LATEST:
+        elif record.start in _MOVING:
             time_us = (record.begun_us or record.created_us) + int(LATEST_BEFORE_S * 1e6)
         else:
             return None

@@ -892,6 +892,8 @@ async def offset_of(shard_log: ManagedLog, position: StartPosition) -> int:
     """Resolves a position to its current offset, which may be outside the log. Raises ReadFailed or LogReleased."""
     if position is Anchor.EARLIEST:
         return shard_log.kept_from
+    if position is Anchor.UNFINISHED:
+        return shard_log.unfinished_from
     if position is Anchor.LATEST:
         return shard_log.end_offset
     if isinstance(position, AtOffsets):

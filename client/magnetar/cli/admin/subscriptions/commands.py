@@ -22,9 +22,8 @@ from magnetar.cli.framework.command import (
     WhereOption,
     run_with_client,
 )
-from magnetar.cli.framework.drop_warnings import warn_of_first_subscription
 from magnetar.cli.framework.output import Counted, Size, emit_facts, emit_json, emit_table, human_seconds, note, plain
-from magnetar.cli.framework.position import parse_position, parse_where
+from magnetar.cli.framework.position import parse_position, parse_start, parse_where
 from magnetar.cli.framework.undo_hint import UndoHint
 from magnetar.text.controls import control_facts, control_summary
 from magnetar.text.format import at_least
@@ -59,7 +58,9 @@ def create(
     topic: TopicArgument,
     subscription: SubscriptionArgument,
     type: Annotated[SubscriptionKind | None, typer.Option(help="Default: the type of the first consumer.")] = None,
-    start: Annotated[str, typer.Option("--from", "-o", help="earliest, latest or an ISO 8601 time.")] = "latest",
+    start: Annotated[
+        str, typer.Option("--from", "-o", help="unfinished, earliest, latest or an ISO 8601 time.")
+    ] = "unfinished",
     where: WhereOption = None,
     dry_run: DryRunOption = False,
     output: OutputOption = Output.table,
@@ -67,14 +68,11 @@ def create(
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
     """Creates a subscription, so that the topic retains messages for consumers that have not started yet."""
-    position, conditions = parse_position(start, message_ids=False), parse_where(where)
-    undo = UndoHint(topic, dry_run)
+    position, conditions = parse_start(start), parse_where(where)
 
     async def body(client: Client) -> None:
         from magnetar.client._tooling.values import checked_name
 
-        if await warn_of_first_subscription(client, topic, position, conditions):
-            await undo.prepare(client)
         if not dry_run:
             await client.admin.subscriptions.create(
                 topic, subscription, type=type.value if type else None, start=position, where=dict(conditions)
@@ -87,7 +85,6 @@ def create(
         emit_json({"topic": topic, "subscription": subscription, "type": type, "dry_run": dry_run})
     else:
         note(f"subscription {subscription} of {topic} {'would be' if dry_run else 'is'} created")
-    undo.show()
 
 
 @app.command("list")

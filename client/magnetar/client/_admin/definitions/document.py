@@ -207,10 +207,10 @@ def _subscription_type(value: object) -> object:
 
 
 def _start(value: object) -> str:
-    if value in ("earliest", "latest"):
+    if value in ("unfinished", "earliest", "latest"):
         return str(value)
     if not isinstance(value, str | date) or (time := time_of(str(value))) is None:
-        raise ValueError('must be "earliest", "latest" or a time such as "2030-01-31T12:00:00Z"')
+        raise ValueError('must be "unfinished", "earliest", "latest" or a time such as "2030-01-31T12:00:00Z"')
     return time.isoformat()
 
 

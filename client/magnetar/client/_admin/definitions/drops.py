@@ -1,14 +1,11 @@
 """Decides whether a change can drop messages. `magnetar apply`, the other commands and the console share the rules."""
 
-import math
 from datetime import timedelta
 
 from magnetar.client._admin.definitions.keys import POLICY_KEYS
 from magnetar.client._admin.results import TopicDescription
-from magnetar.runtime.policies import Values, age_kept
+from magnetar.runtime.policies import Values
 
-UNSUBSCRIBED_RETENTION = timedelta(days=7)
-"""How long brokers by default keep the messages of a topic that has no subscription."""
 PARTITIONS_RETENTION = timedelta(days=7)
 """The default retention of a topic that was created with partitions."""
 
@@ -19,11 +16,6 @@ def dropping_keys(before: Values, after: Values) -> list[str]:
     changed = [key for key, one in POLICY_KEYS.items() if one.keeps and before[key] != after[key]]
     # One key can tighten the limit of another. For example, without `retention_bytes`, `retention = 0` keeps nothing.
     return [key for key in stricter if key in changed] or (changed if stricter else [])
-
-
-def drops_once_subscribed(policy: Values) -> bool:
-    """Returns whether a topic with this effective policy keeps messages for less time once it has a subscription."""
-    return age_kept(policy) < min(UNSUBSCRIBED_RETENTION.total_seconds(), policy["ttl"].total_seconds() or math.inf)
 
 
 def has_messages(topic: TopicDescription) -> bool:

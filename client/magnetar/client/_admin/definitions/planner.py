@@ -32,8 +32,6 @@ from magnetar.client._admin.definitions.document import (
 from magnetar.client._admin.definitions.drops import (
     PARTITIONS_RETENTION,
     dropping_keys,
-    drops_once_subscribed,
-    has_messages,
     is_at_risk,
 )
 from magnetar.client._admin.definitions.keys import POLICY_KEYS, written_value
@@ -215,23 +213,13 @@ class Planner:
             await self._layout(found, wanted, create)
             is_for_dead_letters = REDRIVE in found.subscriptions
             own = await self._kept(topic, wanted) if is_for_dead_letters else wanted.policy
-            policy = await self._topic_policy(found, own)
+            await self._topic_policy(found, own)
             await self._check_subscriptions(found, wanted)
-            if not found.subscriptions and has_messages(found) and drops_once_subscribed(policy):
-                self._check_first_subscriptions(topic, wanted)
         await self._new_subscriptions(topic, wanted, found)
 
-    def _check_first_subscriptions(self, topic: str, wanted: TopicDefinition) -> None:
-        """Reports that the topic can lose messages, unless one of its first subscriptions retains them all."""
-        subscriptions = wanted.subscriptions
-        if not any(keys.get("start") == "earliest" and not keys.get("where") for keys in subscriptions.values()):
-            for name in subscriptions:
-                self._drops[f"{topic}/{name}", ""].add(topic)
-
     async def _new_subscriptions(self, topic: str, wanted: TopicDefinition, found: TopicDescription | None) -> None:
-        # In a new topic, a subscription must get what producers publish while the plan is carried out.
-        start, existing = ("earliest", ()) if found is None else ("latest", found.subscriptions)
-        new = {name: {"start": start, **keys} for name, keys in wanted.subscriptions.items() if name not in existing}
+        existing, default = () if found is None else found.subscriptions, {"start": "unfinished"}
+        new = {name: {**default, **keys} for name, keys in wanted.subscriptions.items() if name not in existing}
         for number, name in enumerate(sorted(new, key=lambda name: _skipped_by(new[name]))):
             stage = Stage.SUBSCRIPTIONS if number else Stage.OLDEST_SUBSCRIPTIONS
             place = f"{entry_name('topics', topic)}.subscriptions.{name}"
@@ -436,7 +424,8 @@ async def held_grants(admin: AdminApi, principal: str | None = None) -> dict[Gra
 def _skipped_by(subscription: Mapping[str, Any]) -> tuple[float, bool]:
     """Returns a sort key that grows with the messages that a new subscription skips."""
     start = subscription["start"]
-    time_s = {"earliest": -math.inf, "latest": math.inf}.get(start) or datetime.fromisoformat(start).timestamp()
+    named = {"earliest": -math.inf, "unfinished": -math.inf, "latest": math.inf}
+    time_s = named.get(start) or datetime.fromisoformat(start).timestamp()
     return time_s, bool(subscription.get("where"))
 
 

@@ -50,7 +50,7 @@ class DefinitionChange:
 
 def cause_of_drop(change: DefinitionChange) -> str:
     """Names a change that can drop messages, as the subject of a sentence."""
-    return f"the change of {change.key}" if change.key else "the start or filter of the first subscription"
+    return f"the change of {change.key}"
 
 
 class Stage(enum.IntEnum):
@@ -64,7 +64,7 @@ class Stage(enum.IntEnum):
     TOPICS = enum.auto()
     NEW_TOPIC_POLICIES = enum.auto()
     OLDEST_SUBSCRIPTIONS = enum.auto()
-    """A topic can delete what its first subscription skips, so the one with the oldest start is created first."""
+    """What a topic's first subscription skips is finished, so the one with the oldest start is created first."""
     SUBSCRIPTIONS = enum.auto()
     SUBSCRIPTION_LIMITS = enum.auto()
     KAFKA_ACLS = enum.auto()

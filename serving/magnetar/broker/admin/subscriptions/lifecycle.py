@@ -10,7 +10,7 @@ from magnetar.broker.stats.group_reports import GroupReports
 from magnetar.broker.stats.shard_owners import CHANGES_OWNER, ShardOwners
 from magnetar.catalog.errors import RETRY_AFTER_MS, checked_name, topic_name
 from magnetar.catalog.layout import shard_of
-from magnetar.catalog.subscription_records import requested_filter
+from magnetar.catalog.subscription_records import requested_filter, requested_start
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.metadata.model.codec import start_position_from_message
 from magnetar.metadata.model.controls import controls_to_message
@@ -61,7 +61,7 @@ class SubscriptionAdmin:
                 "a new subscription must start at the earliest or latest message or at a time: create it at one of "
                 "those positions, then seek"
             )
-        start = start_position_from_message(request.start)
+        start = requested_start(request.start, await self._topics.keeping(topic))
         where = requested_filter(request.where)
         await self._topics.subscriptions.create(
             topic, name, kind, start, _checked_mark(request.mark), is_local=request.local, where=where
