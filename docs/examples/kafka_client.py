@@ -8,7 +8,7 @@ import os
 
 from confluent_kafka import Producer
 
-from magnetar.client.sync import EARLIEST, connect
+from magnetar.client.sync import connect
 
 producer = Producer({"bootstrap.servers": os.environ.get("KAFKA_SERVER", "localhost:9092")})
 producer.produce("payments", key="ann", value="10 EUR")
@@ -16,7 +16,7 @@ producer.flush()
 
 with (
     connect() as client,
-    client.queue_consumer("payments", subscription="receipts", start=EARLIEST) as queue,
+    client.queue_consumer("payments", subscription="receipts") as queue,
     queue.receive() as message,
 ):
     print(message.key, message.payload.decode())

@@ -11,7 +11,7 @@ Output:
 import asyncio
 import uuid
 
-from magnetar.client import EARLIEST, LATEST, Message, Producer, Reader, connect
+from magnetar.client import LATEST, Message, Producer, Reader, connect
 
 
 class Requester:
@@ -41,7 +41,7 @@ async def main() -> None:
     async with (
         connect() as client,
         # The worker's side.
-        client.queue_consumer("upper", subscription="workers", start=EARLIEST) as queue,
+        client.queue_consumer("upper", subscription="workers") as queue,
         client.producer("upper.replies") as replies,
         # The requester's side. The reader is open before the first request is sent, so it misses no reply.
         client.reader("upper.replies", start=LATEST, create=True) as reader,

@@ -8,7 +8,7 @@ Output:
 
 from itertools import islice
 
-from magnetar.client.sync import EARLIEST, connect
+from magnetar.client.sync import connect
 
 with connect() as client:
     with client.producer("order-events") as producer:
@@ -16,7 +16,7 @@ with connect() as client:
             producer.send(event, key="order-7")
 
     for name, count in (("first", 1), ("second", 2)):
-        with client.stream_consumer("order-events", subscription="audit", start=EARLIEST) as consumer:
+        with client.stream_consumer("order-events", subscription="audit") as consumer:
             for message in islice(consumer, count):
                 print(f"{name} consumer: {message.payload.decode()}")
                 consumer.ack(message)  # Acknowledges this message and all earlier ones of its shard.

@@ -23,7 +23,7 @@ async def main() -> None:
             await producer.send_many([b"ann@example.com", b"not-an-address"])
 
         async with client.queue_consumer(
-            "mails", subscription="mailer", start=EARLIEST, redelivery=Backoff(0.1, 60), dead_letter=DeadLetter(after=3)
+            "mails", subscription="mailer", redelivery=Backoff(0.1, 60), dead_letter=DeadLetter(after=3)
         ) as queue:
             worker = asyncio.create_task(queue.run(send_mail, concurrency=8))
             async with client.reader("mails.mailer.dead", start=EARLIEST) as dead_letters:

@@ -36,6 +36,7 @@ from simulation.features.transaction_drills import TransactionDrills
 from simulation.features.transactions import Transactions
 from simulation.features.ttl import Ttl
 from simulation.features.undo import Undo
+from simulation.features.yielding import Yielding
 
 FEATURES: dict[str, type[Feature]] = {
     kind.name: kind
@@ -62,6 +63,7 @@ FEATURES: dict[str, type[Feature]] = {
         Compaction,
         Resharding,
         Tiers,
+        Yielding,
         Kafka,
         Seeks,
         Leases,

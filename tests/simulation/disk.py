@@ -7,6 +7,7 @@ can also be slow, fail an fsync, be full, or lose data that it had synced.
 import asyncio
 import errno
 import random
+from dataclasses import replace
 from pathlib import Path
 
 from simulation.loop import SimulatedLoop
@@ -30,6 +31,8 @@ class SimulatedDisk:
     def __init__(self, loop: SimulatedLoop, seed: str) -> None:
         self.full = False
         self.used_share = 0.5
+        self.ballast_bytes = 0
+        """The part of the used space that the bookie reports as its own, besides its entries."""
         self.fails_sync = False
         self.slow = 1.0
         self.added_sync_s = 0.0
@@ -51,6 +54,8 @@ class SimulatedDisk:
         else:
             self._store = self._store.crash(self._sync, lose_groups=self.lost, survives=self._torn)
             self.lost = False
+        usage = self._store.usage
+        self._store.usage = lambda: replace(usage(), log_bytes=self.ballast_bytes)
         return self._store
 
     @property

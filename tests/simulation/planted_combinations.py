@@ -9,6 +9,7 @@ from dataclasses import replace
 from magnetar.broker.admin import messages
 from magnetar.broker.compaction.older_values import OlderValues
 from magnetar.broker.geo import terms
+from magnetar.broker.retention import yielding_task
 from magnetar.catalog import shard_history
 from magnetar.managed_log.cursors.transactions import TransactionTable
 from magnetar.shard.geo import cancellations, identity
@@ -69,6 +70,10 @@ def quota_counts_aborted_messages() -> None:
     BacklogSize.__init__ = lambda self, cursor, _, *others: create(self, cursor, TransactionTable(), *others)
 
 
+def unread_message_is_yielded() -> None:
+    yielding_task._groups_floor = lambda shard, _: shard.log.end_offset
+
+
 PLANTS: dict[str, Callable[[], None]] = {
     "restored cluster stays the primary": restored_cluster_stays_primary,
     "each cluster drops by itself": each_cluster_drops,
@@ -80,4 +85,5 @@ PLANTS: dict[str, Callable[[], None]] = {
     "cancellation is an ordinary acknowledgement": cancellation_is_an_acknowledgement,
     "unsent tombstone expires unnoticed": unsent_tombstone_expires_unnoticed,
     "quota counts aborted messages": quota_counts_aborted_messages,
+    "unread message is yielded": unread_message_is_yielded,
 }

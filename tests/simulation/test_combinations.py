@@ -15,6 +15,7 @@ RUNS = (
     "failover,schedules,compaction,resharding,ttl,filters",
     "rejoin,schedules,kafka,seeks",
     "rejoin,resting",
+    "yielding,kafka",
     "undo,kafka,schedules,idempotency",
     "pulsar,transactions,compaction,filters",
     "rejoin,compaction",

@@ -185,6 +185,8 @@ class Workload:
             async with self.world.client(process) as client:
                 for topic, shards in self.scene.shards.items():
                     await client.admin.topics.create(topic, shards=shards)
+                if TRIMMED in self.scene.shards:
+                    await client.admin.topics.policy(TRIMMED, retention=0)
                 for topic, name, kind in SUBSCRIPTIONS:
                     await client.admin.subscriptions.create(topic, name, type=kind, start=EARLIEST)
                 if self.jobs is not None:

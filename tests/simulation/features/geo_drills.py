@@ -131,6 +131,7 @@ class GeoDrills(Feature):
                     await client.admin.topics.create(topic, partitions=2)
                 else:
                     await client.admin.topics.create(topic, shards=self.rng.choice([1, 2]))
+                    await client.admin.topics.policy(topic, retention=0)
             for name in (STREAM, KEYED, QUEUE):
                 self.history.created_s[name], topic = 0.0, SUBSCRIPTIONS[name]
                 kind = "stream" if name == STREAM else "queue"

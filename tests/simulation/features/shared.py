@@ -93,6 +93,7 @@ class Shared(TopicFeature):
         subscriptions: The type of each native subscription. A feature can add its own in `attach`.
         filters: The filters of the subscriptions that have one.
         groups: The Kafka groups, which must also handle every message.
+        has_default: Whether the topic sets no retention.
         rewound: The subscriptions that seek, and may therefore repeat messages.
         is_primary: Returns whether a cluster considers itself the primary.
         width: The number of partitions or shards with which the topic was created.
@@ -129,6 +130,7 @@ class Shared(TopicFeature):
         self.transition = self._restart
         self.is_calm = True
         self.retains = self.rng.random() < 0.5 or any(feature.needs_retention for feature in self.features)
+        self.has_default = False
         self._is_key_ordered = self.rng.random() < 0.3
         cache_bytes = self.rng.choice([1 << 10, 1 << 20])
         broker.ReadCache = lambda _: ReadCache(cache_bytes)
@@ -147,7 +149,7 @@ class Shared(TopicFeature):
         return f"sent={len(self.history.sent)} owed={sum(one.is_owed for one in self.history.sent)} dropped={lost}"
 
     def policy(self) -> dict[str, Any]:
-        return {"retention": DAY_S} if self.retains else {}
+        return {} if self.has_default else {"retention": DAY_S if self.retains else 0}
 
     async def prepare(self) -> None:
         await self.run.site.call(self.create)

@@ -77,8 +77,7 @@ class TransactionDrills(Feature):
         async def create(client: Client) -> None:
             for topic in (INPUTS, OUTPUTS):
                 await client.admin.topics.create(topic, shards=self.rng.choice([1, 2, 3]))
-                if self.retains:
-                    await client.admin.topics.policy(topic, retention=86_400)
+                await client.admin.topics.policy(topic, retention=86_400 if self.retains else 0)
                 await client.admin.subscriptions.create(topic, "observer", type="stream", start=EARLIEST)
             async with self._worker(client):
                 pass

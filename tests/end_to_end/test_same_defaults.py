@@ -1,0 +1,55 @@
+"""Every way of creating a subscription has the same defaults."""
+
+import asyncio
+
+from magnetar.client import connect, sync
+from magnetar.client.app import shared
+from magnetar.integrations.taskiq import MagnetarBroker
+from testing.forked_server import ForkedServer
+from testing.forked_standalone import standalone
+from testing.gateway_world import gateway_for, ok
+
+TOPIC = "jobs"
+
+
+def create_with_blocking_tools(server):
+    with sync.connect(server) as client:
+        with client.queue_consumer(TOPIC, subscription="sync-queue"):
+            client.admin.subscriptions.create(TOPIC, "sync-admin")
+        with client.stream_consumer(TOPIC, subscription="sync-stream"):
+            pass
+        # Django's workers and tasks declare their consumers with the shared client.
+        with shared(server).queue_consumer(TOPIC, subscription="shared")._new_queue(client):
+            pass
+    for command in (f"subscriptions create {TOPIC} cli-create", f"consume {TOPIC} -g cli-consume -e"):
+        with ForkedServer([*command.split(), "--server", server]) as process:
+            assert process.wait(60) == 0
+
+
+async def test_every_new_subscription_starts_at_the_oldest_unfinished_message(capfd):
+    with standalone() as server:
+        async with connect(server) as client, client.producer(TOPIC) as producer:
+            await producer.send(b"finished")
+            await client.admin.subscriptions.create(TOPIC, "former", start="latest")
+            await producer.send(b"waiting")
+
+            async with (
+                client.queue_consumer(TOPIC, subscription="queue"),
+                client.stream_consumer(TOPIC, subscription="stream"),
+            ):
+                await client.admin.subscriptions.create(TOPIC, "admin")
+            await client.admin.definitions.apply({"topics": {TOPIC: {"subscriptions": {"file": {}}}}})
+            await asyncio.to_thread(create_with_blocking_tools, server)
+            async with gateway_for(server, TOPIC) as gateway:
+                ok(await gateway.on_queue("create", subscription="http-create"))  # As the Celery transport does.
+                await gateway.pull(subscription="http-pull")
+                (await gateway.subscribe(subscription="grpc")).cancel()
+            tasks = MagnetarBroker(server, topic=TOPIC)
+            await tasks.startup()
+            await tasks.shutdown()
+
+            backlogs = {one.subscription: one.backlog_messages for one in await client.admin.subscriptions.list(TOPIC)}
+    assert backlogs.pop("cli-consume") == 0
+    assert [line for line in capfd.readouterr().out.splitlines() if line in ("finished", "waiting")] == ["waiting"]
+    assert backlogs == dict.fromkeys(backlogs, 1)
+    assert len(backlogs) == 14
