@@ -102,3 +102,9 @@ def pytest_sessionfinish(session: pytest.Session) -> None:
     if os.environ.get("CI") and reporter is not None and reporter.stats.get("skipped"):
         session.exitstatus = pytest.ExitCode.TESTS_FAILED
         reporter.write_line("a skipped test is a failure, because CI installs all that the tests need", red=True)
+
+
+@pytest.fixture
+def deleting_finished(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Makes the brokers of this process treat each topic without a retention as if it had set a retention of 0."""
+    monkeypatch.setattr("magnetar.managed_log.trimming.Trimmer._has_default", False)

@@ -53,7 +53,7 @@ def test_a_topic_without_any_policy_has_the_default() -> None:
 
 def test_a_topic_for_kafka_clients_keeps_messages_for_a_week_unless_a_policy_says_otherwise() -> None:
     record = TopicRecord("t/n/t", 1, (), exact_retention=True)
-    rules = RetentionRules(retention_us=KAFKA_RETENTION_US, exact_retention=True)
+    rules = RetentionRules(retention_us=KAFKA_RETENTION_US, exact_retention=True, is_kafka_default=True)
     assert rules_of(record, {}) == rules_of(record, {"t/n": Policy(ScalingPolicy(max_shards=4))}) == rules
     assert rules_of(record, {"t/n": Policy(keeping=RetentionPolicy(5))}).retention_us == 5
 

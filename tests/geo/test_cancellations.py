@@ -26,7 +26,7 @@ from testing.geo_world import NAMESPACE, TOPIC, Regions, Site
 from testing.sparse_schedules import resume_move, rewrite
 from testing.tier_world import DAY_US
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("prompt_reports")]
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("prompt_reports"), pytest.mark.usefixtures("deleting_finished")]
 
 
 async def waits_for(site: Site, *numbers: int) -> None:

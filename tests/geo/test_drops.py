@@ -23,7 +23,7 @@ from testing.geo_subscriptions import (
 from testing.geo_world import TOPIC, Regions, Site
 from testing.tier_world import DAY_US
 
-pytestmark = pytest.mark.usefixtures("prompt_reports")
+pytestmark = [pytest.mark.usefixtures("prompt_reports"), pytest.mark.usefixtures("deleting_finished")]
 
 DROP_OLDEST = {"quota_bytes": 500_000, "quota_action": "drop-oldest"}
 

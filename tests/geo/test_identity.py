@@ -32,7 +32,7 @@ from testing.older_servers import copy_without_original_ids
 from testing.open_transaction import publish_aborted
 from testing.sparse_schedules import rewrite
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("prompt_reports")]
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("prompt_reports"), pytest.mark.usefixtures("deleting_finished")]
 
 
 async def send(site: Site, numbers: range) -> dict[int, MessageId]:

@@ -24,6 +24,8 @@ from testing.geo_world import Regions, Site, two_regions
 from testing.kafka_client import GROUP, GroupClient, IncrementalClient
 from testing.kafka_offsets_view import VIEW, ViewReader
 
+pytestmark = pytest.mark.usefixtures("deleting_finished")
+
 NAMESPACE = "public/default"
 TOPIC = "public/default/orders"
 NO_OFFSET = -1

@@ -34,6 +34,8 @@ from testing.open_transaction import OpenTransaction, publish_aborted
 from testing.record_batches import KafkaRecord, read_records, record_batch
 from testing.tier_world import DAY_US, URL, Bucket
 
+pytestmark = pytest.mark.usefixtures("deleting_finished")
+
 
 async def create_at_both(regions: Regions, **policy: object) -> None:
     for site in (regions.east, regions.west):

@@ -35,7 +35,7 @@ from testing.geo_subscriptions import (
 )
 from testing.geo_world import NAMESPACE, TOPIC, Regions, Site
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("prompt_reports")]
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("prompt_reports"), pytest.mark.usefixtures("deleting_finished")]
 
 
 @pytest.fixture

@@ -26,7 +26,7 @@ from testing.geo_subscriptions import BILLING, LATER, Held, acknowledge, cancel,
 from testing.geo_world import NAMESPACE, TOPIC, Regions, Site, two_regions
 from testing.open_transaction import OpenTransaction, publish_aborted
 
-pytestmark = pytest.mark.usefixtures("prompt_reports")
+pytestmark = [pytest.mark.usefixtures("prompt_reports"), pytest.mark.usefixtures("deleting_finished")]
 
 
 async def verify(site: Site, **options: Any) -> GeoVerification:

@@ -2,12 +2,15 @@
 
 import asyncio
 
+import pytest
 from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, NewTopic, ResourceType
 
 from testing.broker_world import PATIENCE_S, eventually
 from testing.kafka_log import partition_at
 from testing.kafka_reader import KafkaReader
 from testing.record_batches import KafkaRecord, record_batch
+
+pytestmark = pytest.mark.usefixtures("deleting_finished")
 
 
 def administrate(bootstrap):

@@ -15,6 +15,8 @@ from magnetar.placement.balancing import loads
 from magnetar.runtime.supervisor import Supervisor
 from testing.broker_world import TOPIC, eventually
 
+pytestmark = pytest.mark.usefixtures("deleting_finished")
+
 HOUR_US = 3600 * 1_000_000
 ROUNDS_MAX = 20
 BROKER_CODE = tuple(f"magnetar/{name}/" for name in ("broker", "broker_api", "placement", "shard", "managed_log"))

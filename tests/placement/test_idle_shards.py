@@ -21,6 +21,8 @@ from magnetar.v1 import admin_pb2, metadata_pb2
 from testing.broker_world import KEYSPACE, PATIENCE_S, TOPIC, Calls, Cluster, ProduceClient, batch, eventually
 from testing.consume_world import EARLIEST, ConsumeClient
 
+pytestmark = pytest.mark.usefixtures("deleting_finished")
+
 Connect = Callable[[Broker], Calls]
 QUEUE = metadata_pb2.SUBSCRIPTION_TYPE_QUEUE
 

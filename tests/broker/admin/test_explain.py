@@ -32,7 +32,7 @@ async def until(client: Client, code: str) -> Cause:
 async def test_the_cause_follows_what_happens_to_a_message(client: Client) -> None:
     async with client.producer("mails") as producer:
         await producer.send(b"1")
-        await client.admin.subscriptions.create("mails", "mailer", type="queue")
+        await client.admin.subscriptions.create("mails", "mailer", type="queue", start="latest")
         cause = await until(client, "nothing-published")
         assert "--to earliest" in cause.remedy
         await producer.send(b"2")

@@ -25,7 +25,7 @@ async def test_a_message_is_found_by_its_id_in_each_subscription(client: Client)
     async with client.producer("mails") as producer:
         ids = [await producer.send(b"%d" % number) for number in range(4)]
     await client.admin.subscriptions.create("mails", "audit", start=EARLIEST)
-    await client.admin.subscriptions.create("mails", "late")
+    await client.admin.subscriptions.create("mails", "late", start="latest")
     async with client.queue_consumer("mails", subscription="mailer", start=EARLIEST, prefetch=2) as queue:
         first, second = [await queue.receive() for _ in range(2)]
         await queue.ack(first)

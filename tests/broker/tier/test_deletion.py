@@ -13,6 +13,8 @@ from testing.kafka_reader import KafkaReader
 from testing.record_batches import KafkaRecord, record_batch
 from testing.tier_world import DAY_US, tiered_cluster
 
+pytestmark = pytest.mark.usefixtures("deleting_finished")
+
 
 async def test_acknowledged_objects_are_deleted_a_day_after_their_marker(tiered):
     await tiered.client.admin.subscriptions.create(TOPIC, "s")

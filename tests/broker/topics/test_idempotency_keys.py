@@ -29,6 +29,8 @@ from magnetar.shard.scheduling import scheduler_task
 from magnetar.v1 import broker_pb2
 from testing.broker_world import PATIENCE_S, eventually, sampled
 
+pytestmark = pytest.mark.usefixtures("deleting_finished")
+
 TOPIC = "public/default/orders"
 MINUTE_US = 60_000_000
 KEYS = [f"request-{number}" for number in range(60)]

@@ -28,6 +28,8 @@ from magnetar.shard.subscriptions.retention import backlog_quota
 from magnetar.shard.subscriptions.shard_subscriptions import UNUSED_AFTER_S
 from testing.broker_world import PATIENCE_S, Cluster, eventually, sampled
 
+pytestmark = pytest.mark.usefixtures("deleting_finished")
+
 DAY_US = 24 * 3600 * 1_000_000
 PAYLOADS = [b"a", b"b", b"c"]
 

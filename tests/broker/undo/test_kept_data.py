@@ -14,6 +14,8 @@ from testing.bookie_cluster import DISK_BYTES
 from testing.broker_world import PATIENCE_S, TOPIC
 from testing.tier_world import URL
 
+pytestmark = pytest.mark.usefixtures("deleting_finished")
+
 HOUR_US = 3600 * 1_000_000
 
 

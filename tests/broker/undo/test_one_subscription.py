@@ -15,6 +15,8 @@ from magnetar.v1.undo_pb2 import RestoreTopicAtRequest
 from testing.broker_world import TOPIC, eventually
 from testing.tier_world import URL
 
+pytestmark = pytest.mark.usefixtures("deleting_finished")
+
 COPY = f"{NS}/t-s-restored"
 
 

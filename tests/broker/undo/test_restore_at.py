@@ -16,6 +16,8 @@ from magnetar.v1.undo_pb2 import RestoreTopicAtRequest
 from testing.broker_world import TOPIC, eventually
 from testing.tier_world import URL
 
+pytestmark = pytest.mark.usefixtures("deleting_finished")
+
 NS = "public/default"
 
 

@@ -8,6 +8,8 @@ from magnetar.client import connect
 from magnetar.managed_log.compaction_round import Rewrite
 from testing.broker_world import PATIENCE_S, eventually
 
+pytestmark = pytest.mark.usefixtures("deleting_finished")
+
 TOPIC = "public/default/orders"
 
 

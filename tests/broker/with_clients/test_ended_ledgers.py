@@ -2,12 +2,16 @@
 
 import gc
 
+import pytest
+
 from magnetar.client import connect
 from magnetar.ledger.writer import WriterCore
 from magnetar.metadata.model.codec import encode_loss
 from magnetar.metadata.model.records import Loss
 from magnetar.metadata.store import Put
 from testing.broker_world import PATIENCE_S, eventually
+
+pytestmark = pytest.mark.usefixtures("deleting_finished")
 
 TOPIC = "public/default/orders"
 

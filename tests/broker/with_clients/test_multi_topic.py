@@ -61,9 +61,10 @@ async def test_a_topic_that_appeared_while_no_consumer_ran_begins_at_its_first_m
     client: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
     await publish(client, "metrics-a", b"old")
-    async with client.queue_consumer("metrics-*", subscription="s", start=LATEST):
-        pass
-    assert "1 earlier message is not delivered" in caplog.text
+    with caplog.at_level("INFO", "magnetar.client"):
+        async with client.queue_consumer("metrics-*", subscription="s", start=LATEST):
+            pass
+    assert "begins after 1 of the stored messages" in caplog.text
     caplog.clear()
     await publish(client, "metrics-b", b"1")
     await publish(client, "metrics-a", b"2")

@@ -74,11 +74,13 @@ async def test_a_checkpoint_from_before_a_split_is_complete(client: Client) -> N
 async def test_a_new_subscription_reports_what_it_leaves_out(client: Client, caplog: pytest.LogCaptureFixture) -> None:
     await client.admin.topics.create("log", shards=2)
     await publish(client, "log", 8)
+    caplog.set_level(logging.INFO, "magnetar.client")
     for name, start in (("all", EARLIEST), ("new", LATEST), ("new", LATEST)):
         async with client.queue_consumer("log", subscription=name, start=start):
             pass
-    [record] = [record for record in caplog.records if record.name == "magnetar.client"]
-    assert "8 earlier messages are not delivered" in record.getMessage()
+    first, record = [record for record in caplog.records if "new subscription" in record.getMessage()]
+    assert "begins at the topic's oldest message" in first.getMessage()
+    assert "begins after 8 of the stored messages" in record.getMessage()
     assert "subscription=`new`" in record.getMessage()
 
 

@@ -46,27 +46,6 @@ def cli(magnetar: Any, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any
         server.end()
 
 
-def warns(cli: Any, command: str) -> bool:
-    ran = cli.call(*command.split())
-    assert ran.code == 0, ran.err
-    return "warning: " in ran.err
-
-
-def test_a_first_subscription_that_skips_messages(cli: Any) -> None:
-    create = "subscriptions create first s --dry-run"
-    cli.call("topics", "create", "first")
-    assert not warns(cli, create)
-    cli.call("produce", "first", "--message", "x")
-    assert warns(cli, create)
-    assert not warns(cli, f"{create} --from earliest")
-    assert warns(cli, f"{create} --from earliest --where a=b")
-    assert not warns(cli, "topics policy first --retention 7d")
-    assert not warns(cli, create)
-    cli.call("topics", "policy", "first", "--unset", "retention", "--yes")
-    assert warns(cli, "consume first --subscription other --no-wait")
-    assert not warns(cli, create)
-
-
 def asks(cli: Any, command: str) -> bool:
     ran = cli.call(*command.split())
     assert (ran.code != 0) == ("so nothing was changed: confirm it with --yes" in ran.err), ran.err

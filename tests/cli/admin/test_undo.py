@@ -174,16 +174,6 @@ def test_json_output_has_the_line_on_standard_error(cluster):
         assert ran.err.startswith("to undo this, run: magnetar topics restore scripted --at "), mistake
 
 
-@pytest.mark.parametrize("mistake", ["subscriptions create {} look", "consume {} --subscription look --no-wait"])
-def test_the_printed_line_undoes_a_first_subscription_that_skips_messages(cluster, mistake):
-    topic = f"unread-{mistake.split()[0]}"
-    cluster.call("produce", topic, "-m", "one", "-m", "two")
-    created = cluster.call(*mistake.format(topic).split(), "--from", "latest")
-    undo = created.err.partition("to undo this, run: magnetar ")[2].splitlines()[0].split()
-    restored = json.loads(cluster.call(*undo, "--output", "json").out)
-    assert (restored["messages"], restored["subscriptions"]) == (2, [])
-
-
 def files_with(folder, text):
     """Leaves out the metadata store, whose own history an erasure does not cover."""
     found = []

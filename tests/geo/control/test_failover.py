@@ -32,6 +32,8 @@ from testing.geo_links import copied, numbers, open_shards, publish
 from testing.geo_subscriptions import BILLING, acknowledge, has_backlog, select, subscribe, trim
 from testing.geo_world import NAMESPACE, TOPIC, Regions, Site
 
+pytestmark = pytest.mark.usefixtures("deleting_finished")
+
 ACTIVE = {"mode": geo_pb2.GEO_MODE_ACTIVE_ACTIVE}
 PEERS = {"a": GeoPeer("b", "b", "/b"), "b": GeoPeer("a", "a", "/a")}
 STEPS = st.tuples(st.sampled_from("ab"), st.sampled_from(["fail over", "disable", "mode", "send", "receive"]))

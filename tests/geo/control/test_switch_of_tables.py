@@ -12,7 +12,7 @@ from testing.geo_subscriptions import BILLING, switch, trim
 from testing.geo_world import NAMESPACE, TOPIC, Regions
 from testing.older_servers import change_responses
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("prompt_reports")]
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("prompt_reports"), pytest.mark.usefixtures("deleting_finished")]
 
 
 async def lose_first_key(regions: Regions, cleanup: str = "compact") -> None:

@@ -20,6 +20,8 @@ from testing.broker_world import KEYSPACE, TOPIC, Calls, Cluster, ProduceClient,
 from testing.consume_world import ConsumeClient
 from testing.faulty_store import Fault, delay_request, deliver, lose_reply, lose_request
 
+pytestmark = pytest.mark.usefixtures("deleting_finished")
+
 if TYPE_CHECKING:
     from magnetar.broker.broker import Broker
 

@@ -5,7 +5,6 @@ from datetime import datetime
 
 from magnetar.client._admin.access import AccessAction, collecting_warnings
 from magnetar.client._admin.archives import checked_number, location_of
-from magnetar.client._admin.definitions.keys import values_of as policy_values
 from magnetar.client._admin.definitions.policy_changes import PolicyChange
 from magnetar.client._admin.definitions.steps import cause_of_drop
 from magnetar.client._admin.definitions.syntax import FILE_BYTES_MAX
@@ -55,7 +54,6 @@ __all__ = [
     "first_unacknowledged",
     "is_compacted",
     "location_of",
-    "policy_values",
     "report_open_server",
     "skip_messages",
     "skip_ranges",

@@ -342,27 +342,10 @@ async def test_replicas_that_a_kafka_setting_overrides_are_no_lasting_difference
                 assert (await client.admin.definitions.plan({"topics": {"a/b/c": keys}})).changes == ()
 
 
-async def test_first_subscriptions_that_skip_messages_need_confirmation(client):
-    topics = {
-        "a/b/latest": {"subscriptions": ["s"]},
-        "a/b/filtered": {"subscriptions": {"s": {"start": "earliest", "where": {"type": "paid"}}}},
-        "a/b/earliest": {"subscriptions": {"s": {}, "all": {"start": "earliest"}}},
-        "a/b/retained": {"subscriptions": ["s"], "retention": "7d"},
-        "a/b/subscribed": {"subscriptions": ["s"]},
-    }
-    await client.admin.definitions.apply({"topics": {"a/b/empty": {}, "a/b/subscribed": {"subscriptions": ["old"]}}})
-    for topic in topics:
-        await publish(client, topic)
-    plan = await client.admin.definitions.plan({"topics": topics | {"a/b/empty": {"subscriptions": ["s"]}}})
-    assert [topic for one in plan.changes for topic in one.drops_from] == ["a/b/filtered", "a/b/latest"]
-    with pytest.raises(OperationRefused, match="the first subscription can drop"):
-        await client.admin.definitions.apply(plan)
-
-
 @pytest.mark.parametrize("start", ["earliest", "2001-01-01T03:00:00+05:00"])
 async def test_the_subscription_with_the_oldest_start_is_created_first(client, start):
     await publish(client, "t")
-    starts = {"latest": {}, "dated": {"start": "2001-01-01T00:00:00Z"}, "oldest": {"start": start}}
+    starts = {"latest": {"start": "latest"}, "dated": {"start": "2001-01-01T00:00:00Z"}, "oldest": {"start": start}}
     await interrupt(client, await client.admin.definitions.plan({"topics": {"t": {"subscriptions": starts}}}), 1)
     assert (await client.admin.topics.describe("t")).subscriptions == ("oldest",)
 
