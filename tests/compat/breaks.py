@@ -16,6 +16,7 @@ class Edit(NamedTuple):
 
 
 REMOVED: dict[str, str] = {
+    "BrokerSettings.retention_unsubscribed_s": "Write `default_retention_s`, which also applies with subscriptions",
     "*strict?idempotency*": "Remove the policy, because a reused idempotency key is always an error",
     "*.payload_differs": "Catch `IdempotencyKeyReused`, whose `first_id` is the id that `send` returned",
     "*.OrderRefused*": "Write `OperationRefused`, which was another name of the same class",

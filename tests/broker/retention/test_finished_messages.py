@@ -78,7 +78,11 @@ async def test_messages_stay_finished_at_the_next_owner(cluster, broker, client,
         await subscriptions.seek(TOPIC, "first", EARLIEST)
     else:
         await subscriptions.create(TOPIC, "history", start=EARLIEST)
-    await (broker.stop() if ending == "stop" else cluster.kill(broker))
+    if ending == "stop":
+        await broker.stop()
+    else:
+        await cluster.kill(broker)
+        await cluster.end_session(broker)
     async with connect((await cluster.start_broker("next")).address, timeout=PATIENCE_S) as later:
         assert await work(later, "second", 1) == [3]
 
@@ -161,7 +165,7 @@ async def test_level_12_stores_nothing_new_and_raising_it_turns_on_the_defaults(
         assert (await broker.topics.subscriptions.get(TOPIC, "first")).start.value != "unfinished"
         await client.admin.cluster.raise_level()
         assert await work(client, "renamed", 0) == []
-        assert (await client.admin.cluster.undo_window()).period == 86_400
+        assert (await client.admin.cluster.undo_window()).period_s == 86_400
 
 
 @pytest.mark.system

@@ -64,7 +64,7 @@ async def test_only_the_settings_that_would_drop_a_message_are_reset(cluster, po
     await cluster.send("t", range(3))
     if is_consumed:
         await cluster.backlog("t", "s", 3)
-    before = await topics.policy("t", **policy)
+    before = await topics.policy("t", **policy, allow_drop=True)
     at = await cluster.moment()
     planned = await topics.restore("t", at, as_topic="u", dry_run=True)
     found, after = await topics.restore("t", at, as_topic="u"), await topics.policy("u")

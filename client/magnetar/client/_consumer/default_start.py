@@ -10,7 +10,6 @@ from contextlib import suppress
 from magnetar.client._transport.bootstrap import Brokers
 from magnetar.client._transport.rpc import ADMIN_SERVICE
 from magnetar.client.errors import NotAuthorized, OperationRefused, RetriableError
-from magnetar.v1 import admin_pb2 as pb
 from magnetar.v1 import metadata_pb2
 
 CHECK_S = 5.0
@@ -20,6 +19,7 @@ SAFE_DEFAULTS = "safe-defaults"
 
 async def check_default_start(brokers: Brokers, topic: str, subscription: str) -> None:
     """Raises OperationRefused if the subscription is new, and the topic's retention may have kept finished messages."""
+    from magnetar.v1 import admin_pb2 as pb  # Most consumers never need this large module.
 
     async def call(method: str, request: bytes) -> bytes:
         return await brokers.call(ADMIN_SERVICE + method, request)

@@ -152,17 +152,7 @@ def admin_parts(
         *(owners, tier, open_ledgers, storage, groups),
         TopicAdmin(topics, broker.partitions, records, owners, broker.delete_topic, unused, namespace_seen),
         reshards,
-        PolicyAdmin(
-            topics,
-            store,
-            keyspace,
-            bookies,
-            replicas,
-            broker.tier,
-            broker.sizes,
-            broker.record_cache,
-            broker.default_retention_us,
-        ),
+        _policy_admin(broker, store, keyspace, bookies, replicas),
         CompactionAdmin(topics, owners),
         LimitAdmin(topics.limits),
         SubscriptionAdmin(topics, owners, groups, now_us),
@@ -201,3 +191,10 @@ def admin_parts(
             broker.controlled,
         ),
     )
+
+
+def _policy_admin(
+    broker: AdministeredBroker, store: MetadataStore, keyspace: Keyspace, bookies: Bookies, replicas: Replicas
+) -> PolicyAdmin:
+    of_broker = broker.tier, broker.sizes, broker.record_cache, broker.default_retention_us
+    return PolicyAdmin(broker.topics, store, keyspace, bookies, replicas, *of_broker)

@@ -178,8 +178,9 @@ class Planner:
         values = dict(_values(after))
         returns_to_default = "retention" in self._inherited_by(topic) and after["retention"].source == "default"
         if returns_to_default and not values["retention_bytes"]:
-            # A topic that a Pulsar client created has partitions but no default retention, and looks like any other.
-            values["retention"] = timedelta(0)
+            # A topic that a Pulsar client created has partitions but not their default, and looks like any other.
+            erases = values["erase_deleted"] == "on"
+            values["retention"] = timedelta(0) if erases else self._inherited_by(topic)["retention"].value
         for key in dropping_keys(_values(before), values):
             if is_at_risk(found, key):
                 sources = before[key].source, after[key].source
@@ -269,7 +270,15 @@ class Planner:
                 policy = await self._admin.namespaces.policy(_namespace_of(topic), dry_run=True, **values)
         except NotAuthorized:
             return  # The caller administers only some topics of the namespace.
-        has_limit = policy.retention or policy.retention_bytes or (wanted.partitions and "retention" not in values)
+        inherited = self._inherited_by(topic).get("retention")
+        is_default = policy.sources["retention"] == "default" or (
+            inherited is not None and inherited.source == "default" and "retention" not in wanted.policy
+        )
+        has_limit = (
+            (policy.retention and not is_default)
+            or policy.retention_bytes
+            or (wanted.partitions and "retention" not in values)
+        )
         if wanted.policy.get("cleanup") == "compact,delete" and not has_limit:
             raise InvalidArgument(f"{entry}.cleanup: compact,delete needs a limit: set retention or retention_bytes")
 
