@@ -125,7 +125,7 @@ POLICIES: Mapping[str, PolicySetting] = {
     ),
     "retention": PolicySetting(
         Kind.RETENTION, "keeping.retention_us", "retention time",
-        "How long acknowledged messages are kept after they were published, such as 30d, or forever. The default is 7d.",
+        "How long acknowledged messages are kept after they were published, such as 30d, or forever. Default: 7d.",
         zero="none", keeps=age_kept,
     ),
     "retention_bytes": PolicySetting(
