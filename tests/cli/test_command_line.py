@@ -149,8 +149,8 @@ def test_a_name_that_is_new_or_not_there_is_said_on_stderr(cluster: Any) -> None
     publish(cluster, "hints", "a")
     assert cluster.call("read", "hnits").is_refused(1, "did you mean public/default/hints?")
     fresh = cluster.call("consume", "hints", "-g", "s", "-e")
-    assert (fresh.code, fresh.out) == (0, "")
-    assert "`magnetar subscriptions seek hints s --to earliest`" in fresh.err
+    assert (fresh.code, fresh.out) == (0, "a\n")
+    assert "is new, and begins at the oldest unfinished message" in fresh.err
     typo = cluster.call("consume", "hitns", "-g", "s", "-e", "-o", "earliest")
     assert (typo.code, typo.out, typo.err) == (0, "", "hitns is a new topic: did you mean public/default/hints?\n")
     assert cluster.call("topics", "list", "hints").err == "no topic is in hints: name a tenant or tenant/namespace\n"

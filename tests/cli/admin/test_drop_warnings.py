@@ -182,7 +182,7 @@ def test_every_interface_refuses_a_period_that_could_mean_months(cli: Any, tmp_p
 def test_all_interfaces_read_forever_and_show_it_as_released_versions_do(cli: Any) -> None:
     cli.call("topics", "create", "kept")
     text, printed = preview(cli, "kept", retention="forever")
-    assert text.startswith(" Changed settings setting value source former value retention time 36500d topic none")
+    assert text.startswith(" Changed settings setting value source former value retention time 36500d topic 7d")
     assert "retention size no limit default" in text
     assert re.search(r"^retention +36500d +topic", cli.call(*printed).out, re.MULTILINE)
     assert 'retention = "36500d"' in cli.call("export", "public/default").out

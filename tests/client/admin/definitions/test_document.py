@@ -102,7 +102,7 @@ def test_a_file_is_read_as_people_save_it(data):
         ("[topics.a]\npartitions = 1\nauto = 'on'", 'topics."a".auto: partitions never split'),
         ("[topics.a]\ncleanup = 'compact'\noffload_after = 0", 'topics."a".offload_after: a compacted topic'),
         ("[topics.a]\nsubscriptions.s.type = 'shared'", 'topics."a".subscriptions.s.type: must be "stream" or'),
-        ("[topics.a]\nsubscriptions.s.start = 5", 'topics."a".subscriptions.s.start: must be "earliest"'),
+        ("[topics.a]\nsubscriptions.s.start = 5", 'topics."a".subscriptions.s.start: must be "unfinished"'),
         ("[topics.a]\nsubscriptions = ['a b']", 'topics."a".subscriptions."a b": a subscription must have'),
         ("[grants]\nprincipal = 'token:a'", "in double brackets"),
         ("[[grants]]\nprincipal = 'token:a'\nactions = 'admin'", "grant 1: the key topics is missing"),
