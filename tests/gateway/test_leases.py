@@ -322,13 +322,44 @@ async def test_a_message_in_the_buffer_of_a_lost_consumer_keeps_all_its_attempts
 async def test_a_late_acknowledgement_removes_the_message_from_a_consumers_buffer(site, by_gateway):
     await site.publish(0)
     late = await site.gateways[0].pull(visibility_timeout=0.1) if by_gateway else []
-    async with worker(site, ack_timeout=0.1, prefetch=10) as queue:
+    async with worker(site, ack_timeout=0.1, prefetch=10, redelivery=Backoff(0.1)) as queue:
         late = late or [await queue.receive()]
         await until_true(lambda: core_of(queue).receive_queue)
         await (site.gateways[1].on_queue("ack", *late) if by_gateway else queue.ack(*late))
         await until_true(lambda: not core_of(queue).receive_queue)
         await site.publish(1)
         assert numbers_in([await queue.receive(PATIENCE_S)]) == [1]
+
+
+async def test_a_ttl_that_would_drop_a_backlog_is_refused(site):
+    gateway = site.gateways[0]
+    await site.publish(0)
+    await until(lambda: is_older(site, 1))
+    assert refusal(await gateway.http.post(f"{gateway.path}/create", params={"ttl": 1})) == (409, "refused")
+    ok(await gateway.http.post(f"{gateway.path}/create", params={"ttl": 3600}))
+
+
+async def is_older(site, seconds):
+    return (await site.subscriptions.describe(TOPIC, "keep")).oldest_age_s > seconds
+
+
+async def test_an_event_stream_does_not_skip_deleted_messages(site):
+    gateway = site.gateways[0]
+    await site.client.admin.topics.policy(TOPIC, retention=0)
+    await site.publish(0)
+    log = shard_of(site).log
+    log.leave_bookies([name for ledger in log._shard.ledgers.values() for name in ledger.bookies()])
+    await until_true(lambda: log.record.segments[0].messages == 1)
+    await site.subscriptions.seek(TOPIC, "keep", "latest")
+
+    async def is_trimmed():
+        await log.trimmer.trim()
+        return log.start_offset
+
+    await until(is_trimmed)
+    response = await gateway.http.get(f"{gateway.path}/events", headers={"last-event-id": f"p{log.shard_id}_0"})
+    assert refusal(response) == (400, "invalid_argument")
+    assert "start at the earliest message" in response.text
 
 
 # --- key order ---

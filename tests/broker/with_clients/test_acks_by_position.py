@@ -19,12 +19,12 @@ async def test_a_position_from_before_a_seek_spares_prefetched_messages(broker, 
                 if event != "reopen":
                     consumer.receive_batch()
                     consumer.seek(EARLIEST)
-                receive(consumer)
+                received = receive(consumer)
                 if event == "stop":
                     consumer.stop()
                 elif event == "requeue":  # This happens when any shard moves to another consumer.
                     consumer._portal().post(consumer._queue.requeue)
-                consumer.ack(first).result()
+                consumer.ack(first if event == "reopen" else received.id.receipt).result()
                 consumer.ack(last).result()
             with client.producer(TOPIC) as producer:
                 producer.send(b"3", key="k")

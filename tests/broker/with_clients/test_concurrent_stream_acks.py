@@ -62,6 +62,18 @@ async def test_a_loop_may_acknowledge_only_its_last_message(client):
     assert await backlog(client) == 0
 
 
+async def test_a_loop_that_has_acknowledged_out_of_order_covers_no_further_messages(client):
+    async with client.stream_consumer("t", **STREAM) as consumer:
+        messages = [await consumer.receive() for _ in range(6)]
+        await consumer.ack(messages[1])
+        await consumer.ack(messages[0])
+        consumer.ack(messages[4])
+        await consumer.ack(messages[2])
+        assert await backlog(client) == 3
+        consumer.ack(messages[3])
+    assert await backlog(client) == 1
+
+
 async def test_a_second_receiver_does_not_cover_the_message_of_the_first(client, caplog):
     async def work():
         consumer.ack(await consumer.receive())

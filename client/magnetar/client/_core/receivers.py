@@ -2,7 +2,8 @@
 
 It does for a loop that receives and acknowledges by itself, because that loop has passed the earlier messages. Once
 another thread or task has acknowledged a message, or has received one while the loop was running, the loop's own `ack`
-proves nothing about them either. From then on, every `ack` covers only the messages that it names.
+proves nothing about them either. From then on, every `ack` covers only the messages that it names. The same holds
+once the loop has acknowledged out of order.
 """
 
 import asyncio

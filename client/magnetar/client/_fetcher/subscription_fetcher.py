@@ -357,6 +357,7 @@ class SubscriptionFetcher(ShardFetcher):
         request_id = self._request(self._on_ack_response)
         group = self._acks.take(request_id)
         if self._acks.are_late:
+            self._core.receivers.is_shared = True  # The loop collects the results of a pool as they come.
             self._consumer.acknowledged_late(self)
         ack = request.acks.add(
             handle=self._number,
