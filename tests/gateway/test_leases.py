@@ -346,10 +346,10 @@ async def is_older(site, seconds):
 async def test_an_event_stream_does_not_skip_deleted_messages(site):
     gateway = site.gateways[0]
     await site.client.admin.topics.policy(TOPIC, retention=0)
-    await site.publish(0)
+    await site.publish(0, 1)
     log = shard_of(site).log
     log.leave_bookies([name for ledger in log._shard.ledgers.values() for name in ledger.bookies()])
-    await until_true(lambda: log.record.segments[0].messages == 1)
+    await until_true(lambda: log.record.segments[0].messages == 2)
     await site.subscriptions.seek(TOPIC, "keep", "latest")
 
     async def is_trimmed():
@@ -357,7 +357,7 @@ async def test_an_event_stream_does_not_skip_deleted_messages(site):
         return log.start_offset
 
     await until(is_trimmed)
-    response = await gateway.http.get(f"{gateway.path}/events", headers={"last-event-id": f"p{log.shard_id}_0"})
+    response = await gateway.http.get(f"{gateway.path}/events", headers={"last-event-id": f"p{log.shard_id}_1"})
     assert refusal(response) == (400, "invalid_argument")
     assert "start at the earliest message" in response.text
 
