@@ -7,6 +7,7 @@ cannot be asked, so the `policy` methods refuse only a change that drops a backl
 import asyncio
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
+from datetime import UTC, datetime
 from itertools import batched
 from typing import NamedTuple, TypeAlias
 
@@ -76,7 +77,8 @@ class PolicyChange(NamedTuple):
 
     async def _dropping_backlog(self, topic: TopicDescription, keys: list[str], policy: Values) -> list[str]:
         if not topic.subscriptions:  # The first subscription would get these messages.
-            return ["ttl"] if "ttl" in keys and has_messages(topic) else []
+            is_expired = topic.oldest is None or datetime.now(UTC) - topic.oldest >= policy["ttl"]
+            return ["ttl"] if "ttl" in keys and has_messages(topic) and is_expired else []
         for name in topic.subscriptions:
             with suppress(SubscriptionNotFound):
                 subscription = await self.admin.subscriptions.describe(topic.topic, name)
