@@ -25,7 +25,8 @@ def accepts_the_same_calls(old, new):
         if name not in by_name:
             return False
         new_place, new_kind, has_default = by_name.pop(name)
-        if had_default > has_default or (kind != "KEYWORD_ONLY" and (new_place, new_kind) != (place, kind)):
+        has_moved = new_kind != kind or (new_place != place and kind != "VAR_KEYWORD")
+        if had_default > has_default or (kind != "KEYWORD_ONLY" and has_moved):
             return False
     return all(has_default or kind.startswith("VAR_") for _, kind, has_default in by_name.values())
 
