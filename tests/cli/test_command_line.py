@@ -610,7 +610,7 @@ SALE = {"id": 7, "price": "1234567890123456789.99", "at": "2030-01-31T12:00:00Z"
     ],
     ids=["avro", "json", "protobuf"],
 )
-def test_produce_writes_with_the_topics_schema_or_warns(cluster, tmp_path, suffix, schema, value):
+def test_produce_writes_with_the_topics_schema_or_refuses(cluster, tmp_path, suffix, schema, value):
     topic, file = f"typed-{suffix}", tmp_path / f"sale.{suffix}"
     line, wrong = json.dumps(value), json.dumps({**value, "id": 19.99})
     assert cluster.call("produce", topic, "--schema", "-m", line).is_refused(1, "has no schema", "schemas register")
@@ -625,7 +625,7 @@ def test_produce_writes_with_the_topics_schema_or_warns(cluster, tmp_path, suffi
     with connect(cluster.environment["MAGNETAR_SERVER"]) as client, client.reader(topic, schema=Schema.any()) as reader:
         assert reader.receive(timeout=20).value["id"] == 7
     assert json.loads(cluster.call("read", topic, "--output", "value").out) == value
-    assert "add --schema" in cluster.call("produce", topic, "-m", line).err
+    assert cluster.call("produce", topic, "-m", line).is_refused(1, "add --schema")
 
 
 def test_a_subscription_is_created_before_its_consumer_and_namespaces_are_listed(cluster):

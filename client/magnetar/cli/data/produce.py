@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from magnetar.cli.data.topic_schema import number_fields, warn_if_schema_is_unused, with_schema
+from magnetar.cli.data.topic_schema import number_fields, check_schema_is_used, with_schema
 from magnetar.cli.framework.command import (
     DEFAULT_SERVER,
     DEFAULT_TIMEOUT_S,
@@ -152,7 +152,7 @@ def produce(
         # Start reading before the producer is opened, so that no topic is created if the input is unreadable.
         if (first := await anext(groups, None)) is not None:
             if not schema:
-                await warn_if_schema_is_unused(client, topic, first[0][0])
+                await check_schema_is_used(client, topic, first[0][0])
             async with producer:
                 await _send(producer, first, groups, stored.add, due, idempotency_key, properties)
 

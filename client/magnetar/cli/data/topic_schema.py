@@ -1,4 +1,4 @@
-"""Applies a topic's schema to the messages of `magnetar produce`, or warns that they are sent without it.
+"""Applies a topic's schema to the messages of `magnetar produce`, or refuses messages that lack it.
 
 It also finds the types that a topic has for the columns of a CSV file.
 """
@@ -11,7 +11,6 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from magnetar.cli.framework.command import CommandFailed
-from magnetar.cli.framework.output import note
 from magnetar.cli.input.numbers import NO_VALUE
 from magnetar.cli.input.rows import Group
 from magnetar.cli.input.source import InputFailed
@@ -20,7 +19,7 @@ if TYPE_CHECKING:
     from magnetar.client import Client, Schema
 
 LOOKUP_S = 2.0
-"""How long the command waits to learn whether a warning is needed. Publishing works without the registry."""
+"""How long the command waits to learn whether the topic has a schema. Publishing works without the registry."""
 SAMPLE_MESSAGES = 100
 _NUMBER_TYPES = ("integer", "number", "int", "long", "float", "double")
 
@@ -98,18 +97,20 @@ async def with_schema(client: Client, topic: str, groups: AsyncIterator[Group]) 
         yield payloads, keys
 
 
-async def warn_if_schema_is_unused(client: Client, topic: str, first_payload: bytes) -> None:
-    """Warns if the topic has a schema and the input is not already encoded with one."""
+async def check_schema_is_used(client: Client, topic: str, first_payload: bytes) -> None:
+    """Raises CommandFailed if the topic has a schema and the input is not already encoded with one."""
     from magnetar.client import MagnetarError
     from magnetar.client.schema import schema_id_of
 
+    schema_id = None
     with suppress(MagnetarError, TimeoutError):
         async with asyncio.timeout(LOOKUP_S):
-            if not schema_id_of(first_payload) and await _newest_schema_id(client, topic) is not None:
-                note(
-                    f"magnetar: warning: {topic} has a schema, and consumers that use it cannot read messages that "
-                    "are sent without it: add --schema"
-                )
+            schema_id = None if schema_id_of(first_payload) else await _newest_schema_id(client, topic)
+    if schema_id is not None:
+        raise CommandFailed(
+            f"{topic} has a schema, and consumers that use it cannot read messages that are sent without it: "
+            "add --schema"
+        )
 
 
 async def _newest_schema_id(client: Client, topic: str) -> int | None:
