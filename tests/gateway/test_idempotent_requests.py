@@ -54,6 +54,15 @@ async def test_the_header_leaves_a_request_with_a_sequence_alone(gateway):
     assert len((await gateway.read())["messages"]) == 2
 
 
+async def test_a_gap_is_refused_unless_another_gateway_has_filled_it(gateway, start_gateway):
+    other = await start_gateway()
+    for sequence, one in enumerate([gateway, other, other, gateway]):
+        await one.publish("x", producer="till", sequence=sequence)
+    response = await gateway.post("x", producer="till", sequence=5)
+    assert (response.status_code, "next_sequence=`4`" in response.text) == (400, True)
+    assert len((await gateway.read())["messages"]) == 4
+
+
 async def test_a_delayed_request_is_delivered_once_when_it_is_due(gateway):
     await gateway.publish("much later", deliver_after=3600)
     [id] = await gateway.publish("soon", {"Idempotency-Key": "a"}, deliver_after=0.2)

@@ -174,8 +174,8 @@ class Topics(_PolicyScope, CompactionCalls, UndoCalls):
     async def add_partitions(self, topic: str, *, total: int, dry_run: bool = False) -> int:
         """Adds partitions to a topic that has partitions, while the topic is in use.
 
-        The existing partitions keep their numbers and offsets. Kafka producers then map keys to partitions differently.
-        Native producers do not publish to the new partitions, so their keys stay in order.
+        The existing partitions keep their numbers and offsets. Producers then map keys to partitions differently.
+        Native producers keep to the original partitions if the topic was created without any, or before level 13.
 
         Args:
             topic: The topic name.

@@ -140,6 +140,7 @@ class Client(OnlyAsync):
         schema: SchemaOf[SentT] | None = None,
         timeout: float | None = None,
         key_hash: KeyHash | None = None,
+        sequence_gaps: bool = False,
     ) -> Producer[SentT]:
         """Creates a producer for a topic. Use it with `async with`.
 
@@ -159,6 +160,8 @@ class Client(OnlyAsync):
             timeout: Seconds without progress after which calls fail. None uses the client's timeout.
             key_hash: Chooses the partitions of keys as Pulsar's clients do: "pulsar-java" for the default of Java,
                 "pulsar-boost" for that of Python and C++, or "pulsar-murmur3".
+            sequence_gaps: Declares that a number which `sequence=` skips belongs to no message, as with the offsets of
+                a shard. Otherwise a skipped number raises InvalidArgument, because its message could not follow later.
 
         Returns:
             A producer that is not open yet.
@@ -180,6 +183,7 @@ class Client(OnlyAsync):
             create=create,
             schema=None if schema is None else self._schema_writer(schema),
             key_hash=key_hash,
+            sequence_gaps=sequence_gaps,
         )
         lifetime.closer = producer.close
         return producer
@@ -219,7 +223,7 @@ class Client(OnlyAsync):
         self._entered()
         lifetime = Lifetime("periodic message", parent=self._lifetime)
         periodic = Periodic(
-            lambda producer_name: self.producer(topic, name=producer_name, schema=schema),
+            lambda producer_name: self.producer(topic, name=producer_name, schema=schema, sequence_gaps=True),
             lifetime,
             topic,
             payload,
@@ -563,6 +567,7 @@ class Client(OnlyAsync):
             access="shared",
             create=False,
             only_subscription=subscription,
+            sequence_gaps=True,
         )
 
     def _entered(self) -> _Parts:

@@ -20,6 +20,8 @@ from magnetar.client.message_id import MessageId, received_id
 from magnetar.client.schema import ValueT_co
 from magnetar.wire import selection
 from magnetar.wire.batch import (
+    KAFKA_HASH,
+    KEY_HASH,
     NO_SEQUENCE,
     PRODUCER_ID_SIZE,
     BatchBody,
@@ -29,6 +31,7 @@ from magnetar.wire.batch import (
     Single,
     decode_single,
     encode_batch,
+    extension_of,
     kafka_records_of,
     only_subscription,
     parse_header,
@@ -640,8 +643,8 @@ class MessageBatch(Generic[ValueT_co]):  # noqa: UP046
     @cached_property
     def slots(self) -> Sequence[int]:
         """The slot of each message."""
-        if kafka_records_of(self._data) is not None:
-            # The header has one slot for all records. Brokers also derive the slots from the keys.
+        if kafka_records_of(self._data) is not None or extension_of(self._data, KEY_HASH) == KAFKA_HASH:
+            # The header has one slot for all records, or folded slots. A key needs the same slot in all batches.
             with suppress(MagnetarError, MalformedBatch):
                 if (keys := self.key_column) is not None:
                     return [self._header.min_slot if key is None else slot_of(key) for key in keys]

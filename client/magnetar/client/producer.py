@@ -47,7 +47,7 @@ from magnetar.client._producer.scheduled import (
     scheduled_properties,
     with_due_time,
 )
-from magnetar.client._producer.sequences import Numbering
+from magnetar.client._producer.sequences import GapCheck, Numbering
 from magnetar.client._producer.throttled_timeout import wait_while_throttled
 from magnetar.client._producer.validation import (
     MESSAGE_BYTES_MAX,
@@ -171,6 +171,7 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):  # noqa: UP046
         only_subscription: str | None = None,
         schema: "SchemaWriter | None" = None,
         key_hash: KeyHash | None = None,
+        sequence_gaps: bool = False,
     ) -> None:
         """Validates the options, which `Client.producer` describes.
 
@@ -210,6 +211,7 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):  # noqa: UP046
                 access="shared",
                 create=True,
                 schedule_of=self.topic,
+                sequence_gaps=True,  # This producer checks the numbers of both topics together.
             ),
             self._router.check_name,
             lambda batch: self._router.failed.append(batch),
@@ -220,6 +222,7 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):  # noqa: UP046
         message ends the linger in `batch_for`.
         """
         self._numbering: Numbering | None = None
+        self._allows_gaps, self._gaps = sequence_gaps, GapCheck()
         self._schema, self._checks_each = schema, schema is not None
         """`_checks_each` disables the fast path, for messages that need serializing or have more than a key."""
         self._keyless = sealed_batch()
@@ -238,8 +241,11 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):  # noqa: UP046
             await self._router.open(exclusive=self._is_exclusive)
             if self._schema is not None:
                 await self._schema.register(self.topic)
+            unused = self._router.next_sequence
             if self._router.has_scheduled:
-                await self._scheduled.producer()  # This fences the older producers in the schedule too.
+                schedule = await self._scheduled.producer()  # This fences the older producers in the schedule too.
+                unused = max(unused, schedule._router.next_sequence)
+            self._gaps = GapCheck(unused, is_complete=not self._router.has_copies, allows_gaps=self._allows_gaps)
         except BaseException:
             await self._scheduled.stop()
             await self._router.stop()
@@ -381,7 +387,7 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):  # noqa: UP046
     ) -> MessageId:
         """Sends one message and waits until it is durable. If `max_pending_bytes` is reached, waits for capacity first.
 
-        Sequence numbers must increase, and once a message has one, all later messages must have one too. A message
+        Sequence numbers must be consecutive, and once a message has one, all later messages must have one. A message
         whose sequence number is already stored is not stored again. The id returned for such a duplicate has no offset
         if more than 16 batches have followed the original in its shard. If a message with a sequence number fails, the
         producer stops: open a new producer with the same name, and resend from the first unconfirmed message.
@@ -462,6 +468,10 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):  # noqa: UP046
         data, router = self._payload_of(payload), self._router
         if len(data) > SCHEDULED_BYTES_MAX and router.size_bytes_max == MESSAGE_BYTES_MAX:
             await router.is_limit_raised()
+        if sequence is not None:  # A message that is invalid must not use up its number.
+            message, _ = self._checked(payload, key, properties, event_time, sequence)
+            with_due_time(message, due.time_us, router.size_bytes_max)
+            self._number_scheduled(sequence)
         return await self._scheduled.send(
             data,
             due.time_us,
@@ -509,6 +519,7 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):  # noqa: UP046
             return self._enqueue(message, cost, idempotency_key)
         self._check_scheduled_key(message[1])
         message, cost = with_due_time(message, due.time_us, self._router.size_bytes_max)
+        self._number_scheduled(message[5])
         return self._scheduled.send_nowait(message, cost, idempotency_key)
 
     async def delete(
@@ -660,6 +671,7 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):  # noqa: UP046
             def send_to(schedule: Producer[Any]) -> Awaitable[MessageIds]:
                 return schedule._send_valid(values, keys, chunks, dated, sequence)
 
+            self._number_scheduled(sequence, len(values))
             return await self._scheduled.send_with(send_to, sequence, len(values))
         if self._numbering is not None and sequence is None:
             raise InvalidArgument(
@@ -797,7 +809,7 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):  # noqa: UP046
         time_us = None if event_time is None else to_microseconds(event_time)
         if key is None:
             key_bytes, slot = None, -1
-        elif routes:
+        elif routes and self._router.placement is None:
             key_bytes, slot, _ = self._route(key)
         else:
             slot = self._router.slot_of(key_bytes := key_to_bytes(key))
@@ -841,11 +853,11 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):  # noqa: UP046
         if idempotency_key is not None:
             return self._enqueue_idempotent(message, cost, key_to_bytes(idempotency_key))
         if sequence is not None:
-            if key is None:
-                slot = self._router.slot_for_keyless()
-            batch = self._router.outbox_for(slot).numbered_batch_for(cost, sequence, slot)
+            slot, outbox = self._place(key, self._router.slot_for_keyless() if key is None else slot)
+            batch = outbox.numbered_batch_for(cost, sequence, slot)
         elif key is not None:
-            batch = self._router.outbox_for(slot).batch_for(cost, slot)
+            slot, outbox = self._place(key, slot)
+            batch = outbox.batch_for(cost, slot)
         else:
             batch = self._keyless
             if batch.size + cost > batch.limit or len(batch.payloads) >= self._max_messages:
@@ -857,7 +869,8 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):  # noqa: UP046
         if key is None:
             slot = slot_of_rare(idempotency_key)
         own = fingerprint(slot, key, idempotency_key)
-        batch = self._router.outbox_for(slot).idempotent_batch_for(cost, own, slot)
+        slot, outbox = self._place(key, slot)
+        batch = outbox.idempotent_batch_for(cost, own, slot)
         index = batch.append(cost, payload, key, slot, properties, event_time_us)
         batch.add_fingerprint(own, index, slot)
         return Receipt(batch, index)
@@ -880,9 +893,20 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):  # noqa: UP046
             if not self.name:
                 raise InvalidArgument("sequence= needs a producer with a name: producer(topic, name=...)")
             self._numbering, self._checks_each = Numbering(self._lowest_sequence(sequence or 0, cost)), True
+            if self._router.has_counted():  # `Numbering` refuses all numbers that were used automatically.
+                self._gaps = GapCheck(allows_gaps=self._allows_gaps)
         if sequence is None:
             raise InvalidArgument("earlier messages of this producer had a sequence: pass sequence= with each message")
+        self._numbering.check_first(sequence)
+        self._gaps.check(sequence)
         self._numbering.send(sequence, count)
+        self._gaps.sent(sequence, count)
+
+    def _number_scheduled(self, sequence: int | None, count: int = 1) -> None:
+        """Like `_number`, for messages whose numbers the schedule's producer checks for everything but gaps."""
+        if sequence is not None and self.name:
+            self._gaps.check(sequence)
+            self._gaps.sent(sequence, count)
 
     def _lowest_sequence(self, first: int, cost: int) -> int:
         """Returns the lowest sequence that the application may use. Raises InvalidArgument if `first` is unsafe.
@@ -974,7 +998,7 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):  # noqa: UP046
         slots, outboxes = self._slots_of(keys), self._router.outboxes
         spans: list[Span] = []
         start = 0
-        for outbox, neighbours in groupby(self._router.numbers_of(slots)):
+        for outbox, neighbours in groupby(self._router.numbers_of(keys, slots)):
             stop = start + sum(1 for _ in neighbours)
             some, their_keys = payloads[start:stop], keys[start:stop]
             their_cost = total_cost(some, their_keys)
@@ -991,7 +1015,7 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):  # noqa: UP046
         slots = self._slots_of(keys)
         outboxes = self._router.outboxes
         indices: list[list[int]] = [[] for _ in outboxes]
-        for index, outbox in enumerate(self._router.numbers_of(slots)):
+        for index, outbox in enumerate(self._router.numbers_of(keys, slots)):
             indices[outbox].append(index)
         numbers = array("Q", bytes(8 * len(payloads)))
         number = base
@@ -1023,8 +1047,7 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):  # noqa: UP046
             route = None
         if route is None:
             key_bytes = key_to_bytes(key)
-            slot = self._router.slot_of(key_bytes)
-            route = key_bytes, slot, self._router.outbox_for(slot)
+            route = key_bytes, *self._router.route(key_bytes)
             if len(key_bytes) > MESSAGE_BYTES_MAX:
                 raise too_large(len(key_bytes))
             if len(self._routes) >= ROUTES_MAX:
@@ -1032,6 +1055,12 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):  # noqa: UP046
             if len(key_bytes) <= ROUTED_KEY_BYTES_MAX:
                 self._routes[key if isinstance(key, str) else key_bytes] = route
         return route
+
+    def _place(self, key: bytes | None, slot: int) -> tuple[int, PendingBatches]:
+        """Returns the slot with which a validated message is sent, and its outbox."""
+        if key is None or self._router.placement is None:
+            return slot, self._router.outbox_for(slot)
+        return self._route(key)[1:]
 
     def _keyless_batch(self, cost: int) -> Batch:
         """Returns the batch for a keyless message if the current batch has been sent, or is full or nearly full."""

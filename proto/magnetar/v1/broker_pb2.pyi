@@ -33,7 +33,7 @@ LEASE_ACTION_CHECK: LeaseAction
 LEASE_ACTION_RETURN: LeaseAction
 
 class Layout(_message.Message):
-    __slots__ = ("topic", "epoch", "shards", "created_us", "requires_keys", "knows_finished", "batch_bytes_max", "message_bytes_max", "has_partitions", "has_pulsar_keys", "partition_shards")
+    __slots__ = ("topic", "epoch", "shards", "created_us", "requires_keys", "knows_finished", "batch_bytes_max", "message_bytes_max", "has_partitions", "has_pulsar_keys", "partition_shards", "key_partitions")
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     SHARDS_FIELD_NUMBER: _ClassVar[int]
@@ -45,6 +45,7 @@ class Layout(_message.Message):
     HAS_PARTITIONS_FIELD_NUMBER: _ClassVar[int]
     HAS_PULSAR_KEYS_FIELD_NUMBER: _ClassVar[int]
     PARTITION_SHARDS_FIELD_NUMBER: _ClassVar[int]
+    KEY_PARTITIONS_FIELD_NUMBER: _ClassVar[int]
     topic: str
     epoch: int
     shards: _containers.RepeatedCompositeFieldContainer[ShardLocation]
@@ -56,7 +57,8 @@ class Layout(_message.Message):
     has_partitions: bool
     has_pulsar_keys: bool
     partition_shards: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, topic: _Optional[str] = ..., epoch: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[ShardLocation, _Mapping]]] = ..., created_us: _Optional[int] = ..., requires_keys: bool = ..., knows_finished: bool = ..., batch_bytes_max: _Optional[int] = ..., message_bytes_max: _Optional[int] = ..., has_partitions: bool = ..., has_pulsar_keys: bool = ..., partition_shards: _Optional[_Iterable[int]] = ...) -> None: ...
+    key_partitions: int
+    def __init__(self, topic: _Optional[str] = ..., epoch: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[ShardLocation, _Mapping]]] = ..., created_us: _Optional[int] = ..., requires_keys: bool = ..., knows_finished: bool = ..., batch_bytes_max: _Optional[int] = ..., message_bytes_max: _Optional[int] = ..., has_partitions: bool = ..., has_pulsar_keys: bool = ..., partition_shards: _Optional[_Iterable[int]] = ..., key_partitions: _Optional[int] = ...) -> None: ...
 
 class ShardLocation(_message.Message):
     __slots__ = ("shard_id", "first_slot", "last_slot", "state", "parents", "owner")
@@ -257,7 +259,7 @@ class ProducerChanges(_message.Message):
     def __init__(self, requests: _Optional[_Iterable[_Union[ProduceRequest, _Mapping]]] = ...) -> None: ...
 
 class OpenProducer(_message.Message):
-    __slots__ = ("handle", "topic", "shard_id", "producer_id", "epoch", "name", "exclusive_epoch", "knows_refused_repeats")
+    __slots__ = ("handle", "topic", "shard_id", "producer_id", "epoch", "name", "exclusive_epoch", "knows_refused_repeats", "knows_key_partitions")
     HANDLE_FIELD_NUMBER: _ClassVar[int]
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     SHARD_ID_FIELD_NUMBER: _ClassVar[int]
@@ -266,6 +268,7 @@ class OpenProducer(_message.Message):
     NAME_FIELD_NUMBER: _ClassVar[int]
     EXCLUSIVE_EPOCH_FIELD_NUMBER: _ClassVar[int]
     KNOWS_REFUSED_REPEATS_FIELD_NUMBER: _ClassVar[int]
+    KNOWS_KEY_PARTITIONS_FIELD_NUMBER: _ClassVar[int]
     handle: int
     topic: str
     shard_id: int
@@ -274,7 +277,8 @@ class OpenProducer(_message.Message):
     name: str
     exclusive_epoch: int
     knows_refused_repeats: bool
-    def __init__(self, handle: _Optional[int] = ..., topic: _Optional[str] = ..., shard_id: _Optional[int] = ..., producer_id: _Optional[bytes] = ..., epoch: _Optional[int] = ..., name: _Optional[str] = ..., exclusive_epoch: _Optional[int] = ..., knows_refused_repeats: bool = ...) -> None: ...
+    knows_key_partitions: bool
+    def __init__(self, handle: _Optional[int] = ..., topic: _Optional[str] = ..., shard_id: _Optional[int] = ..., producer_id: _Optional[bytes] = ..., epoch: _Optional[int] = ..., name: _Optional[str] = ..., exclusive_epoch: _Optional[int] = ..., knows_refused_repeats: bool = ..., knows_key_partitions: bool = ...) -> None: ...
 
 class ProduceBatches(_message.Message):
     __slots__ = ("handles", "batches", "tags")

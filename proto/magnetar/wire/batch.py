@@ -70,6 +70,7 @@ __all__ = [
     "HEADER_SIZE",
     "IDEMPOTENCY",
     "KAFKA_BODY_AT",
+    "KAFKA_HASH",
     "KAFKA_RECORDS",
     "KEYED",
     "KEY_HASH",
@@ -148,6 +149,8 @@ PULSAR = 15
 """Extension with what only Pulsar's clients read (see `pulsar/extension.py`)."""
 KEY_HASH = 16
 """Extension that names the hash by which a native producer chose the partition. The slots are folded into its shard."""
+KAFKA_HASH = b"kafka"
+"""The value of KEY_HASH for the hash of Kafka's Java client."""
 MUST_UNDERSTAND = 0x8000
 CHUNK = 3 | MUST_UNDERSTAND
 """Extension that marks the only payload as a part of a larger message (see `pulsar/extension.py`)."""

@@ -7,6 +7,8 @@
 3. A child fetches the keys of its slots from its sealed parents, stores them, and then tells the parents so. A parent
    keeps its keys, and is not retired, until all its children have done that or the keys have left the window. A parent
    that is missing from the layout therefore has nothing to fetch.
+4. The key of a scheduled message is durably marked before the message is cancelled. The cursor cannot tell a
+   cancelled message from a published one, so a repeat would be confirmed.
 
 A shard that has never seen an idempotency key has neither a table nor a task.
 """
@@ -17,6 +19,8 @@ from contextlib import suppress
 from functools import partial
 from itertools import islice
 
+from pyroaring import BitMap64
+
 from magnetar.catalog.layout import shard_of
 from magnetar.catalog.policy import policy_of
 from magnetar.catalog.topics import TopicCatalog
@@ -24,7 +28,7 @@ from magnetar.managed_log.errors import LogReleased
 from magnetar.metadata.model.records import RetentionPolicy, TopicPurpose, TopicRecord
 from magnetar.node.rpc import RpcError, invalid_argument, unavailable
 from magnetar.shard.metrics import IdempotencyMetrics
-from magnetar.shard.producers.idempotency import KeyChunk, KeyTable
+from magnetar.shard.producers.idempotency import CANCELLED, KeyChunk, KeyTable
 from magnetar.shard.shard import ServedShard, ShardFeature
 from magnetar.shard.work import ShardWork
 from magnetar.v1 import admin_pb2, common_pb2
@@ -40,6 +44,9 @@ PARENTS_S = 5.0
 """How long a batch waits for its shard to fetch the parents' keys, before the client is told to try again."""
 
 PAGE_CHUNKS = 32
+
+MARKED_KEYS_PER_S = 1 << 18
+"""A mark is stored in a snapshot of all keys, so cancellations wait for a shared one that keeps to this rate."""
 
 AskParent = Callable[[int, admin_pb2.InheritKeysRequest], Awaitable[admin_pb2.InheritKeysResponse]]
 
@@ -146,16 +153,7 @@ class IdempotencyKeys(ShardFeature):
         self, shard: ServedShard, fingerprints: Mapping[bytes, int], batch: bytes
     ) -> list[common_pb2.RepeatedMessage]:
         """Returns the batch's messages that repeat a durable message. Raises RpcError or MetadataUnavailable."""
-        try:
-            async with asyncio.timeout(PARENTS_S):
-                if (work := shard.work.find(KeyWork)) is not None:
-                    await work.is_complete.wait()
-        except TimeoutError:
-            raise unavailable(
-                "the shard is fetching idempotency keys from the shards that it replaced: try again "
-                f"(shard=`{shard.shard_id}`)"
-            ) from None
-        shard.check_served()
+        await _wait_for_parents(shard)
         if (keys := shard.producers.keys) is None:
             return []  # The shard was sealed meanwhile, and its children have the keys.
         if not keys.in_flight.isdisjoint(fingerprints):
@@ -165,6 +163,7 @@ class IdempotencyKeys(ShardFeature):
             if (first := keys.first_message(one, since_us)) is not None:
                 repeat = common_pb2.RepeatedMessage(index=index, shard_id=first.shard_id, offset=first.offset)
                 repeat.payload_differs = repeat.is_refused = first.checksum not in (0, checksums[index])
+                repeat.is_cancelled = repeat.is_refused and first.checksum == CANCELLED
                 found.append(repeat)
         if found:
             await shard.confirm_owner()  # The topic may have been deleted and recreated without this broker.
@@ -223,6 +222,29 @@ class IdempotencyKeys(ShardFeature):
             if len(page.chunks) < PAGE_CHUNKS:
                 return chunks[::-1]
             request.skipped_chunks += PAGE_CHUNKS
+
+
+async def _wait_for_parents(shard: ServedShard) -> None:
+    """Returns once the shard has the keys of its parents. Raises RpcError."""
+    try:
+        async with asyncio.timeout(PARENTS_S):
+            if (work := shard.work.find(KeyWork)) is not None:
+                await work.is_complete.wait()
+    except TimeoutError:
+        raise unavailable(
+            "the shard is fetching idempotency keys from the shards that it replaced: try again "
+            f"(shard=`{shard.shard_id}`)"
+        ) from None
+    shard.check_served()
+
+
+async def mark_cancelled(shard: ServedShard, stored_in: int, offsets: BitMap64) -> None:
+    """Follows rule 4 in one shard, for messages of itself or of an ancestor. Raises RpcError or LogReleased."""
+    await _wait_for_parents(shard)
+    if offsets and (keys := shard.producers.keys) is not None and keys.mark_cancelled(stored_in, offsets):
+        period_s = (1 << len(keys).bit_length()) / MARKED_KEYS_PER_S
+        await asyncio.sleep(period_s - asyncio.get_running_loop().time() % period_s)
+        await shard.log.store_producers()
 
 
 def _window_start_us(shard: ServedShard, policy: RetentionPolicy) -> int:

@@ -15,10 +15,11 @@ from magnetar.broker_api.idempotency import IdempotencyKeys
 from magnetar.broker_api.lookup import Client, Lookup
 from magnetar.broker_api.size_limits import SizeLimits
 from magnetar.catalog.errors import checked_name, topic_name
+from magnetar.catalog.partitions import key_partitions
 from magnetar.catalog.producer_names import named_producer_id
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.node.authorization import Caller, Resource, Rule
-from magnetar.node.rpc import RpcError, invalid_argument, malformed
+from magnetar.node.rpc import RpcError, invalid_argument, malformed, unavailable
 from magnetar.rpc.message_sizes import ORDINARY_BATCH_BYTES, ORDINARY_BODY_BYTES
 from magnetar.shard.producers.budget import ByteBudget
 from magnetar.shard.producers.dedup import PRODUCER_ID_BYTES
@@ -26,6 +27,7 @@ from magnetar.shard.scheduling.scheduler_task import PRODUCER_PREFIX, SchedulerT
 from magnetar.shard.shard import ServedShard, check_tag, fenced
 from magnetar.v1 import broker_pb2, common_pb2
 from magnetar.wire.batch import (
+    KAFKA_HASH,
     KEY_HASH,
     PULSAR,
     BatchBody,
@@ -83,6 +85,8 @@ class Publishing:
         shard = await self._lookup.shard(topic, request.shard_id)
         if request.name and not shard.producers.knows(request.producer_id, request.epoch):
             await self._check_epoch(topic, request, shard)
+        if not request.knows_key_partitions:
+            await self._topics.get(topic)  # `check_older_client` needs the record.
         await self.sizes.load_source(self._topics.known_layout(topic))
         await shard.may_open_producers(request.exclusive_epoch)
         client.check(Rule.PRODUCE, Resource(topic))  # Permissions may have changed during the wait.
@@ -157,10 +161,30 @@ class Publishing:
         if (
             not shard.has_native_keys
             and header.keyed
-            and not (extension_of(data, PULSAR) or extension_of(data, KEY_HASH))
+            and not extension_of(data, PULSAR)
+            and extension_of(data, KEY_HASH) in (b"", KAFKA_HASH)
         ):
             shard.has_native_keys = True
         return None if shard.log.keeping.compaction is None else _check_keys(shard.topic, header, data)
+
+    def check_older_client(self, shard: ServedShard, header: BatchHeader, data: bytes) -> RpcError | None:
+        """Returns why the shard cannot store this batch of a client that places all keys by their slots, or None."""
+        if not header.keyed:
+            return None
+        if (record := self._topics.known_layout(shard.topic)) is None:
+            return unavailable(f"the topic's record is being read: try again (topic=`{shard.topic}`)")
+        if not key_partitions(record) or extension_of(data, KEY_HASH):
+            return None
+        try:
+            if all(key is None for key in BatchBody(data, header).keys or ()):
+                return None
+        except MalformedBatch as error:
+            return malformed(str(error))
+        return invalid_argument(
+            "this client would send keys to other partitions than Kafka's clients and newer ones do: upgrade it to "
+            "0.7.0 or later, or use a topic that is created with 1, 2, 4, 8, 16, 32 or 64 partitions "
+            f"(topic=`{shard.topic}` partitions=`{record.partitions}`)"
+        )
 
     def admit(self, shard: ServedShard, producer_id: bytes, tag: bytes) -> RpcError | None:
         """Returns why the shard cannot take a new batch now, or None. `tag` is that of its transaction, or empty."""

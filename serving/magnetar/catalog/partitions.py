@@ -5,13 +5,14 @@
 2. A topic gets its partitions when it is created or when a Kafka client first uses it. Giving a topic partitions is a
    compare-and-set on the topic's record, and so is a split or merge. If the two operations race, the first succeeds and
    the second is rejected.
-3. An added partition is a new shard without parents. It takes no slots from the other shards, so native producers never
-   publish to it, and each of their keys stays in its shard and in order. Kafka producers may send any key to it, so the
-   shard's metadata gives it the whole range of slots. Key-ordered subscriptions divide that range among their
-   consumers.
+3. An added partition is a new shard without parents. It takes no slots from the other shards. Producers that choose
+   partitions by a hash may send any key to it, so the shard's metadata gives it the whole range of slots. Key-ordered
+   subscriptions divide that range among their consumers.
 4. One transaction creates at most SHARDS_MAX shards. Kafka clients see only the first `record.partitions` shards, and
    only the last transaction raises that number, so clients never map keys to an intermediate number of partitions. A
    new topic has its final number from the start, and Kafka clients wait until it has that many shards.
+5. In a topic that was created with partitions at level 13 or later, native producers choose a key's partition as
+   Kafka's Java client does. In other topics they choose it by the key's slot, and never publish to added partitions.
 
 Pure: this module does no I/O.
 """
@@ -50,6 +51,7 @@ class Partitions:
     exact_retention: bool = True
     is_partitioned: bool = False
     replication_factor: int = 0
+    has_kafka_placement: bool = False
 
 
 def with_partitions(record: TopicRecord, partitions: Partitions) -> TopicRecord:
@@ -63,6 +65,7 @@ def with_partitions(record: TopicRecord, partitions: Partitions) -> TopicRecord:
         exact_retention=partitions.exact_retention,
         is_partitioned=partitions.is_partitioned,
         replication_factor=partitions.replication_factor,
+        has_kafka_placement=partitions.has_kafka_placement,
     )
 
 
@@ -108,6 +111,17 @@ def with_added_shards(
         for one in shard_ids
     )
     return after if missing_shards(after, count) else replace(after, partitions=count), records
+
+
+def key_partitions(record: TopicRecord) -> int:
+    """Returns the number of partitions among which native producers hash keys, or 0 if a key's slot finds its shard.
+
+    Slots give the same result as Kafka's hash while the topic has its original 2^k partitions (see `partition_shards`).
+    """
+    count = record.partitions
+    if not record.has_kafka_placement or (count.bit_count() == 1 and count == sum(not s.added for s in record.shards)):
+        return 0
+    return count
 
 
 def partition_shards(record: TopicRecord) -> tuple[int, ...]:

@@ -36,10 +36,12 @@ from magnetar.catalog.updates import RecordChange, result_of, update_topic
 from magnetar.managed_log.segments.retention import RetentionRules
 from magnetar.metadata import listing
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
+from magnetar.metadata.cluster.feature_level import feature_blocker
 from magnetar.metadata.cluster.ids import IdBlocks
 from magnetar.metadata.cluster.shards import shard_creation_operations
 from magnetar.metadata.model.codec import decode_subscription, decode_topic, encode_subscription, encode_topic
 from magnetar.metadata.model.keyspace import COUNTER_SHARD, COUNTER_SUBSCRIPTION, Keyspace
+from magnetar.metadata.model.levels import SAFE_DEFAULTS
 from magnetar.metadata.model.records import (
     Anchor,
     AtOffset,
@@ -352,6 +354,8 @@ class TopicCatalog:
         Raises RpcError with ALREADY_EXISTS, INVALID_ARGUMENT or REFUSED. Topic limits apply if `caller` is given.
         """
         await self.check_creatable(topic, shards)
+        if partitions is not None and not await feature_blocker(self._store, self._keyspace, SAFE_DEFAULTS):
+            partitions = replace(partitions, has_kafka_placement=True)
         created = await self._try_create(topic, shards, partitions=partitions, caller=caller)
         if created is None:
             raise already_exists("topic", topic)

@@ -2,8 +2,8 @@
 
 The result is a *part*: an uncompressed batch that has only those messages, and is never stored. Its header is that of
 the stored batch, apart from the codec, the count and the sizes. Of the extensions it keeps those that consumers read:
-TOMBSTONES for its own messages, and ORIGIN, which still describes the stored batch. Values and Kafka records are copied
-as bytes.
+TOMBSTONES for its own messages, KEY_HASH, and ORIGIN, which still describes the stored batch. Values and Kafka records
+are copied as bytes.
 
 The stored checksum is verified first, because the checksum of a part must not hide damage. A batch that is damaged, or
 cannot be sliced for another reason, is delivered whole, and the consumer reports what is wrong with it.
@@ -110,6 +110,8 @@ class _Native:
         self._deleted = block.deleted
         has_origin = replicated.is_replicated(data) and replicated.has_origin_extension(data, header)
         self._extensions = batches.extensions(data, header)[:1] if has_origin else []
+        if key_hash := batches.extension_of(data, batches.KEY_HASH):
+            self._extensions.append((batches.KEY_HASH, key_hash))
         self._columns = BlockSlicer(block)
         self.size_bytes = header.body_offset + len(block.source) + _INDEX_BYTES * header.count
 

@@ -131,6 +131,7 @@ class OpenProducer:
         "held",
         "in_flight",
         "is_scheduler",
+        "knows_key_partitions",
         "knows_refused_repeats",
         "opening",
         "outstanding_bytes",
@@ -161,7 +162,7 @@ class OpenProducer:
         self.failure: RpcError | None = None
         self.failure_sequence = NO_SEQUENCE
         self.repeats: Sequence[common_pb2.RepeatedMessage] = ()
-        self.knows_refused_repeats = False
+        self.knows_refused_repeats = self.knows_key_partitions = False
         self.is_scheduler = False
         self.throttle = UNLIMITED
         self.held: HeldResponses | None = None
@@ -448,6 +449,8 @@ class ProduceSession:
         if verdict is _APPEND:
             publishing = self._publishing
             refused = publishing.check_batch(shard, header, data, producer.is_scheduler)
+            if refused is None and not producer.knows_key_partitions:
+                refused = publishing.check_older_client(shard, header, data)
             refused = refused or publishing.admit(shard, header.producer_id, tag)
             try:
                 fingerprints = fingerprints_in(data, header)
@@ -573,6 +576,7 @@ class ProduceSession:
         opening = self._publishing.next_opening()
         producer = OpenProducer(self, handle, request.producer_id, request.epoch, opening)
         producer.knows_refused_repeats = request.knows_refused_repeats
+        producer.knows_key_partitions = request.knows_key_partitions
         self._producers[handle] = producer
         self._opening.spawn(self._open_at_shard(producer, request), name=f"open producer {handle}")
 

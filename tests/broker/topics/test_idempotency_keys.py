@@ -95,9 +95,9 @@ async def test_a_repeat_among_new_messages_returns_the_first_id_and_keeps_their_
         first = await producer.send(b"first", key="ann", idempotency_key="a", properties={"p": "1"})
         receipts = [
             producer.send_nowait(b"1", key="ann"),
-            producer.send_nowait(b"again", key="ann", idempotency_key="a"),
+            producer.send_nowait(b"first", key="ann", idempotency_key="a"),
             producer.send_nowait(b"2", key="ann", idempotency_key="b"),
-            producer.send_nowait(b"again", key="ann", idempotency_key="b"),
+            producer.send_nowait(b"2", key="ann", idempotency_key="b"),
             producer.send_nowait(b"3", key="ann"),
         ]
         one, again, two, two_again, three = [await receipt for receipt in receipts]
@@ -159,6 +159,22 @@ async def test_a_redelivered_handler_whose_payload_has_a_timestamp_gets_the_firs
                 ids.append(pickle.loads(pickle.dumps(error)).first_id)
     assert ids == [ids[0]] * 2
     assert len(await stored(client)) == 1
+
+
+async def test_a_cancelled_message_cannot_be_scheduled_again_under_its_key(cluster, broker, client):
+    async def schedule(through, name):
+        async with through.producer(TOPIC) as producer:
+            return await producer.send(b"remind", idempotency_key=name, deliver_after=3600)
+
+    cancelled, kept = [await schedule(client, name) for name in "ab"]
+    async with client.producer(TOPIC) as producer:
+        assert await producer.cancel(cancelled)
+    for name in ("second", "third"):
+        async with connect(broker.address, timeout=PATIENCE_S) as other:
+            with pytest.raises(IdempotencyKeyReused, match="cancelled message") as raised:
+                await schedule(other, "a")
+            assert (raised.value.first_id, await schedule(other, "b")) == (cancelled, kept)
+        broker = await replace(cluster, broker, name)
 
 
 async def test_a_client_that_cannot_refuse_single_repeats_gets_an_error_too(client, monkeypatch):

@@ -1,4 +1,4 @@
-"""A sequence number that an earlier producer with the same name skipped is refused, and a stored one is confirmed."""
+"""A gap in sequence numbers is refused unless it is declared, and so is a number that was skipped."""
 
 import pytest
 
@@ -17,7 +17,7 @@ async def client(broker):
 async def run(client, *rows) -> list[int]:
     """Sends (sequence, key) pairs through a new producer, and returns the sequences that were refused."""
     refused = []
-    async with client.producer("orders", name="relay") as producer:
+    async with client.producer("orders", name="relay", sequence_gaps=True) as producer:
         for sequence, key in rows:
             try:
                 await producer.send(b"%d" % sequence, key=key, sequence=sequence)
@@ -31,11 +31,34 @@ async def stored(client) -> list[int]:
         return sorted([int(message.payload) async for message in reader])
 
 
+@pytest.mark.parametrize("delay", [{}, {"deliver_after": 3600}], ids=["now", "scheduled"])
+async def test_an_undeclared_gap_is_refused_so_that_a_late_number_is_stored(client, delay):
+    await client.admin.topics.create("orders", shards=2)
+    async with client.producer("orders", name="exporter") as producer:
+        await producer.send(b"10", key=LOW, sequence=10)
+        await producer.send(b"11", key=HIGH, sequence=11, **delay)
+        with pytest.raises(InvalidArgument, match="was left out"):
+            await producer.send(b"9", key=LOW, sequence=9, **delay)
+    for _ in range(2):
+        async with client.producer("orders", name="exporter") as producer:
+            with pytest.raises(InvalidArgument, match="sequence=`13` next_sequence=`12`"):
+                await producer.send(b"13", key=LOW, sequence=13, **delay)
+            with pytest.raises(InvalidArgument, match="next_sequence=`12`"):
+                await producer.send_many([b"13", b"14"], sequence=13, **delay)
+            with pytest.raises(InvalidArgument, match="next_sequence=`12`"):
+                producer.send_nowait(b"13", sequence=13, **delay)
+            assert producer.pending_bytes == 0
+    async with client.producer("orders", name="exporter") as producer:
+        await producer.send_many([b"12", b"13"], [LOW, LOW], sequence=12)
+        await producer.send(b"10", key=LOW, sequence=10)
+    assert await stored(client) == ([10, 12, 13] if delay else [10, 11, 12, 13])
+
+
 async def test_a_row_that_commits_late_is_refused_and_the_producer_continues(client):
     await run(client, (1, None), (3, None))
     assert await run(client, (1, None), (2, None), (3, None), (4, None)) == [2]
     assert await run(client, (6, None), (5, None)) == [5]
-    async with client.producer("orders", name="relay") as producer:
+    async with client.producer("orders", name="relay", sequence_gaps=True) as producer:
         with pytest.raises(PartlyStored) as raised:
             await producer.send_many([b"4", b"5", b"6", b"7"], sequence=4)
     assert [id is not None for id in raised.value.ids] == [True, False, True, True]

@@ -384,7 +384,7 @@ class TestNamedProducers:
         assert (old.offset, young.offset) == (None, 18)
 
     async def test_sequences_may_have_gaps_but_a_batch_has_none(self, cluster: ScriptedCluster, client: Client) -> None:
-        async with client.producer("clicks", name="importer") as producer:
+        async with client.producer("clicks", name="importer", sequence_gaps=True) as producer:
             receipts = [producer.send_nowait(b"%d" % n, sequence=n) for n in (3, 4, 10, 11, 12, 40)]
             await asyncio.gather(*receipts)
         assert [(h.first_sequence, h.last) for h in cluster.headers] == [(3, 4), (10, 12), (40, 40)]
@@ -461,7 +461,7 @@ class TestNamedProducers:
         assert only_shard(cluster).payloads() == [b"0", b"1", b"2", b"3", b"4"]
 
     async def test_a_sequence_that_was_left_out_is_refused_behind_a_higher_one(self, client: Client) -> None:
-        async with client.producer("clicks", name="importer", max_pending_bytes=1000) as producer:
+        async with client.producer("clicks", name="importer", max_pending_bytes=1000, sequence_gaps=True) as producer:
             first = producer.send_nowait(bytes(900), sequence=1)
             with pytest.raises(QueueFull):
                 producer.send_nowait(bytes(900), sequence=2)
@@ -470,9 +470,9 @@ class TestNamedProducers:
             with pytest.raises(InvalidArgument, match="sequence=`2` last_sequence=`3`"):
                 await producer.send(bytes(900), sequence=2)
             assert producer.pending_bytes == 0
-            # A repetition, and what an earlier producer of the name may have sent, are not stored again.
             assert (await producer.send(bytes(900), sequence=1)).offset == 0
-            await producer.send(b"0", sequence=0)
+            with pytest.raises(InvalidArgument, match="sequence=`0` last_sequence=`3`"):
+                await producer.send(b"0", sequence=0)
 
     async def test_many_with_sequences_are_stored_once(
         self, cluster: ScriptedCluster, client: Client, numbers: list[bytes]

@@ -166,7 +166,8 @@ async def test_topics_that_both_clusters_create_during_an_outage_are_merged_or_r
         assert ("different partitions" in found.geo.conflict, found.geo.peer_origin) == (True, b"")
     await call(west, "ReseedTopic", topic="shop/eu/kafka")
     await paired(regions, "shop/eu/kafka")
-    assert (await west.broker.topics.get("shop/eu/kafka")).partitions == 2
+    copy = await west.broker.topics.get("shop/eu/kafka")
+    assert (copy.partitions, copy.has_kafka_placement) == (2, True)
 
 
 async def test_what_the_peer_could_not_follow_is_refused(regions: Regions) -> None:

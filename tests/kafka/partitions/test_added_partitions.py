@@ -71,8 +71,9 @@ async def test_existing_partitions_keep_their_offsets_and_group_positions(broker
     assert places == [(0, 0), (1, 1), (2, 2), (3, 3), (4, 0), (5, 0)]
 
 
-async def test_the_keys_of_native_producers_stay_in_their_partitions(native):
-    await native.admin.topics.create("orders", partitions=2)
+async def test_the_keys_of_native_producers_stay_in_the_partitions_of_an_older_topic(broker, native):
+    await native.admin.topics.create("orders", shards=2)
+    await broker.topics.with_partitions(TOPIC)
     async with native.producer("orders") as running:
         before = [(await running.send(b"", key=key)).shard for key in KEYS]
         assert await native.admin.topics.add_partitions("orders", total=5) == 3

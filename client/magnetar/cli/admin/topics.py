@@ -329,7 +329,7 @@ def _shard_row(shard: ShardDescription, place: str) -> tuple[object, ...]:
     first, last = shard.slots
     return (
         str(shard.shard),
-        "Kafka only" if shard.added else f"{first}-{last} ({(last - first + 1) / SLOTS:.3g} of all)",
+        "added later" if shard.added else f"{first}-{last} ({(last - first + 1) / SLOTS:.3g} of all)",
         shard.state,
         shard.owner,
         place,

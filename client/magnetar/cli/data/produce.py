@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from magnetar.cli.data.topic_schema import number_fields, check_schema_is_used, with_schema
+from magnetar.cli.data.topic_schema import check_schema_is_used, number_fields, with_schema
 from magnetar.cli.framework.command import (
     DEFAULT_SERVER,
     DEFAULT_TIMEOUT_S,

@@ -54,7 +54,6 @@ from magnetar.wire.compression import Codec
 from magnetar.wire.idempotency import with_idempotency_key
 from magnetar.wire.names import REDRIVE
 from magnetar.wire.original_id import with_original_id
-from magnetar.wire.slots import slot_of
 
 PREPARE_S = 10.0
 """How long a new consumer waits for the subscription of the dead-letter topic to be created."""
@@ -343,9 +342,12 @@ class DeadLetters:
         )
         try:
             await router.open()
-            slot = router.slot_for_keyless() if key is None else slot_of(key)
+            if key is None:
+                outbox = router.outbox_for(slot := router.slot_for_keyless())
+            else:
+                slot, outbox = router.route(key)
             cost = cost_of(len(letter.payload), key, properties_size(properties), event_time_us)
-            copy = router.outbox_for(slot).numbered_batch_for(cost, 0, slot)
+            copy = outbox.numbered_batch_for(cost, 0, slot)
             router.pending += cost
             await Receipt(copy, copy.append(cost, letter.payload, key, slot, properties, event_time_us))
         finally:

@@ -325,14 +325,18 @@ class Batch(Completion):
         self.pad_keys(self.count)
         return self.slots
 
-    def divide(self, groups: Sequence[tuple[int, Sequence[int]]]) -> list[Batch]:
+    def message_keys(self) -> Sequence[bytes | None] | None:
+        """Returns the key of each message in a sealed batch, or None if none has one."""
+        return (decode_batch(self.data) if self.data else self._columns()[0]).keys
+
+    def divide(self, groups: Sequence[tuple[int, Sequence[int]]], slots: Sequence[int] = ()) -> list[Batch]:
         """Replaces this batch with new sealed batches, one for each group of a shard and ascending message indices.
 
         Every message is in exactly one group. If the application supplied the sequence numbers, the indices of a group
         are consecutive. Otherwise the new batches get new sequence numbers when they are encoded. Receipts follow their
-        messages to the new batches.
+        messages to the new batches. If `slots` are given, they replace those of the messages.
         """
-        slots = self.message_slots()
+        slots = slots or self.message_slots()
         columns = decode_batch(self.data) if self.data else self._columns()[0]
         for index in self.tombstones or ():
             columns.payloads[index] = TOMBSTONE

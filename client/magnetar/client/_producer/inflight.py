@@ -310,15 +310,25 @@ def covered_by_parents(batch: Batch, parents: Iterable[ParentRange], epoch: int)
     )
 
 
-def regroup(batch: Batch, shard_of: Callable[[int], int]) -> list[Batch]:
-    """Divides the batch among the shards that now serve its messages, keeping the order within each shard."""
+def regroup(
+    batch: Batch, shard_of: Callable[[int], int], place: Callable[[bytes], tuple[int, int]] | None = None
+) -> list[Batch]:
+    """Divides the batch among the shards that now serve its messages, keeping the order within each shard.
+
+    Args:
+        place: Returns the new slot and the shard of a key. Without it, all messages keep their slots.
+    """
     groups: list[tuple[int, list[int]]] = []
     places: dict[int, list[int]] = {}
-    for index, slot in enumerate(batch.message_slots()):
+    slots = list(batch.message_slots())
+    keys = None if place is None else batch.message_keys()
+    for index, slot in enumerate(slots):
         shard = shard_of(slot)
+        if place is not None and keys and (key := keys[index]) is not None:
+            slots[index], shard = place(key)
         indices = places.get(shard)
         if indices is None or (batch.numbered and indices[-1] != index - 1):
             indices = places[shard] = []
             groups.append((shard, indices))
         indices.append(index)
-    return batch.divide(groups)
+    return batch.divide(groups, slots)

@@ -83,7 +83,7 @@ def failure_among(
     failure = first.again()
     if 0 < len(refused) < count:
         # A corrected key may belong to a shard that has stored higher numbers, and would discard the message.
-        numbers = ", with sequence numbers above those of this call" if is_numbered else ""
+        numbers = ", numbered after the last confirmed one" if is_numbered else ""
         failure = PartlyStored(
             f"{len(refused)} of {count} messages were refused, and {errors.count(None)} were confirmed: correct the "
             f"refused messages and send them without the confirmed ones{numbers} (cause=`{refused[0]}`)"

@@ -12,6 +12,7 @@ A key hashes to one of 65,536 *slots*, and the topic's *layout* assigns a range 
 4. When shards are split or merged, their batches move to the new shards, ahead of all newer batches and in the order of
    the application's sequence numbers. The order matters because a shard discards a message as a duplicate if it has
    already stored a higher sequence number.
+5. In a layout with `key_partitions`, slots find the shards of keyless messages only, and `kafka_keys.py` places keys.
 """
 
 import asyncio
@@ -28,6 +29,7 @@ from magnetar.client._core.epochs import take_next_epoch
 from magnetar.client._core.lifetime import Lifetime
 from magnetar.client._producer.batching import Batch, Batching, PendingBatches
 from magnetar.client._producer.inflight import regroup
+from magnetar.client._producer.kafka_keys import KafkaPlacement
 from magnetar.client._producer.outcomes import Span, unawaited_in
 from magnetar.client._producer.pulsar_keys import slots_by
 from magnetar.client._producer.receipts import BatchEnded
@@ -53,7 +55,7 @@ from magnetar.client.errors import (
 from magnetar.rpc.message_sizes import LARGEST_COPY_BYTES, LARGEST_MESSAGE_BYTES
 from magnetar.runtime.backoff import ExponentialBackoff
 from magnetar.v1 import broker_pb2, metadata_pb2
-from magnetar.wire.batch import FOR_SUBSCRIPTION, KEY_HASH
+from magnetar.wire.batch import FOR_SUBSCRIPTION, KAFKA_HASH, KEY_HASH
 from magnetar.wire.slots import SLOTS, slot_of
 
 NO_EPOCH = 1 << 63
@@ -89,6 +91,7 @@ class Router:
         awaiting: For each running `send_many` call, the messages that it has yet to await.
         key_hash: The name of Pulsar's hash that chooses the partitions of keys, or "".
         slot_of: Returns the slot of a key. Any thread may call it.
+        placement: The placement of keys, if their slots do not find their shards. It folds the results of `slot_of`.
 
     Args:
         schedule_of: If this topic holds the scheduled messages of another topic, that topic's name. Otherwise empty.
@@ -118,7 +121,9 @@ class Router:
         self.name = name
         self.codec = codec
         self.extensions = [*extensions, (KEY_HASH, key_hash.encode())] if key_hash else extensions
+        self._own_extensions = self.extensions
         self.key_hash = key_hash
+        self.placement: KafkaPlacement | None = None
         self.slot_of: Callable[[bytes], int] = slot_of
         self.batching = batching
         self.next_sequence = 0
@@ -356,13 +361,27 @@ class Router:
         """Returns the outbox for messages of this slot."""
         return self._row[self._row_of_slot[slot]].outbox
 
+    def route(self, key: bytes) -> tuple[int, PendingBatches]:
+        """Returns the slot with which a key is sent, and its outbox."""
+        if self.placement is None:
+            return (slot := self.slot_of(key)), self._row[self._row_of_slot[slot]].outbox
+        slot, shard = self.placement.place(key)
+        return slot, self._router[shard].outbox
+
     def outbox_of(self, shard: int) -> PendingBatches:
         """Returns the outbox of an open shard."""
         return self._router[shard].outbox
 
-    def numbers_of(self, slots: Sequence[int]) -> list[int]:
-        """Returns, for each slot, the index of its outbox in `outboxes`."""
-        return list(map(self._row_of_slot.__getitem__, slots))
+    def numbers_of(self, keys: Sequence[bytes | None], slots: array[int]) -> list[int]:
+        """Returns, for each message, the index of its outbox in `outboxes`. With `placement`, it folds `slots`."""
+        numbers = list(map(self._row_of_slot.__getitem__, slots))
+        if self.placement is not None:
+            number_of = {one.shard_id: number for number, one in enumerate(self._row)}
+            for index, key in enumerate(keys):
+                if key is not None:
+                    slots[index], shard = self.placement.place(key)
+                    numbers[index] = number_of[shard]
+        return numbers
 
     def slot_for_keyless(self) -> int:
         """Returns the slot for the next keyless batch: random, or fixed for a producer with a name or identity.
@@ -377,7 +396,8 @@ class Router:
         if shard_producer.serves:
             return slot
         shard_producer.start()
-        serving = [shard for shard in self._layout.shards if shard.open and self._router[shard.shard_id].serves]
+        with_slots = (shard for shard in self._layout.shards if shard.open and shard.first_slot < SLOTS)
+        serving = [shard for shard in with_slots if self._router[shard.shard_id].serves]
         if not serving:
             return slot
         shard = random.choice(serving)
@@ -390,7 +410,9 @@ class Router:
         """
         if layout.is_older(self._next or self._layout) or not _covers_all_slots(layout):
             return
-        if layout.same_shards(self._layout):
+        if layout.key_partitions > len(layout.partition_shards):
+            return  # The topic is still being created.
+        if layout.same_shards(self._layout) and layout.key_partitions == self._layout.key_partitions:
             self._layout = layout
             return
         if self.key_hash and self._row:
@@ -429,30 +451,45 @@ class Router:
         former, self._layout = self._layout, layout
         self.batching = fitted(self.batching, layout)
         shards = [shard for shard in layout.shards if shard.open]
+        has_placement = bool(layout.key_partitions) and not self.key_hash
+        self.placement = KafkaPlacement(layout) if has_placement else None
+        self.extensions = [*self._own_extensions, (KEY_HASH, KAFKA_HASH)] if has_placement else self._own_extensions
+        numbered = zip(former.partition_shards, layout.partition_shards, strict=False)
+        keeps_partitions = not has_placement or all(before == after for before, after in numbered)
         old = self._router
         self._router = {}
         for location in shards:
             # Another cluster may use the same shard id for other slots.
             was = former.shard(location.shard_id) or location
             has_same_slots = (was.first_slot, was.last_slot) == (location.first_slot, location.last_slot)
-            known = old.pop(location.shard_id, None) if has_same_slots else None
+            known = old.pop(location.shard_id, None) if has_same_slots and keeps_partitions else None
             self._router[location.shard_id] = known or ShardProducer(self._cluster, self._topic, location, self)
         self._row = [self._router[location.shard_id] for location in shards]
         self._row_of_slot = _rows_of_slots(tuple(location.last_slot for location in shards))
         self._rerouted()
-        self._move(list(old.values()))
+        self._move(list(old.values()), by_key=has_placement or bool(former.key_partitions))
 
-    def _move(self, shard_producers: Sequence[ShardProducer]) -> None:
+    def _move(self, shard_producers: Sequence[ShardProducer], *, by_key: bool) -> None:
         """Moves all batches of these shard producers to the shard producers that now serve their slots.
 
         Batches that the application numbered are merged by sequence number. Other batches are moved one shard producer
         at a time, and get new sequence numbers when they are sent. This keeps each key in order, because all messages
         of a key were in the same shard producer.
+
+        Args:
+            by_key: Whether keys are placed again, because their slots are folded in one of the layouts.
         """
+
+        def shard_of(slot: int) -> int:
+            return self._row[self._row_of_slot[slot]].shard_id
+
+        def place(key: bytes) -> tuple[int, int]:
+            return self.placement.place(key) if self.placement else (slot := self.slot_of(key), shard_of(slot))
+
         moved: list[Batch] = []
         for shard_producer in shard_producers:
             for batch in shard_producer.take_all():
-                parts = regroup(batch, lambda slot: self._row[self._row_of_slot[slot]].shard_id)
+                parts = regroup(batch, shard_of, place if by_key else None)
                 self.replaced(batch, parts)
                 moved += parts
             shard_producer.abandon()
@@ -562,6 +599,11 @@ class Router:
 
     def replaced(self, batch: Batch, parts: Sequence[Batch]) -> None:
         self.pending += sum(part.size for part in parts) - batch.size
+
+    @property
+    def has_copies(self) -> bool:
+        """Whether a shard may have messages from another cluster, whose sequence numbers it does not know."""
+        return any(shard_producer.chain.gaps_above is None for shard_producer in self._row)
 
     def remembers(self, sequence: int) -> bool:
         return any(shard_producer.chain.remembers(sequence) for shard_producer in self._row)

@@ -343,6 +343,7 @@ class ShardProducer(ShardLink[ProduceStream]):
                 name=self._producer.name,
                 exclusive_epoch=self._producer.exclusive_epoch,
                 knows_refused_repeats=True,
+                knows_key_partitions=True,
             )
         )
         return number

@@ -8,6 +8,7 @@ from magnetar.client._producer.key_order import OUTAGES, OrderedMessage, Ordered
 from magnetar.client._producer.outcomes import REFUSALS, failure_among
 from magnetar.client._producer.receipts import EndOf, MessageIds
 from magnetar.client._producer.scheduled import SCHEDULED_BYTES_MAX, scheduled_properties
+from magnetar.client._producer.sequences import SequenceGap
 from magnetar.client._producer.validation import MESSAGE_BYTES_MAX, IdempotencyKey, Key, too_large
 from magnetar.client.client import Client
 from magnetar.client.producer import Producer
@@ -18,6 +19,7 @@ __all__ = [
     "REFUSALS",
     "EndOf",
     "OrderedMessage",
+    "SequenceGap",
     "configured_message_limit",
     "copying_producer",
     "failure_among",
@@ -36,7 +38,7 @@ Row: TypeAlias = tuple[bytes, Key | None, Mapping[str, str] | None, datetime | N
 
 def copying_producer(client: Client, topic: str, name: str, *, max_pending_bytes: int) -> Producer:
     """Returns an unopened producer for copies of stored messages, whose sizes only the broker checks."""
-    producer = client.producer(topic, name=name, create=False, max_pending_bytes=max_pending_bytes)
+    producer = client.producer(topic, name=name, create=False, max_pending_bytes=max_pending_bytes, sequence_gaps=True)
     producer._router.sends_copies = True
     return producer
 

@@ -78,6 +78,7 @@ class Layout:
     has_partitions: bool = False
     has_pulsar_keys: bool = False
     partition_shards: tuple[int, ...] = ()
+    key_partitions: int = 0
     knows_finished: bool = True
     is_stale: bool = False
     follows_other_cluster: bool = False
@@ -96,9 +97,20 @@ class Layout:
             for s in layout.shards
         )
         by_slot = tuple(sorted(shards, key=lambda shard: shard.first_slot))
-        rules = layout.requires_keys, layout.batch_bytes_max, layout.message_bytes_max
-        partitioning = layout.has_partitions, layout.has_pulsar_keys, tuple(layout.partition_shards)
-        return cls(layout.topic, layout.epoch, by_slot, layout.created_us, *rules, *partitioning, layout.knows_finished)
+        return cls(
+            layout.topic,
+            layout.epoch,
+            by_slot,
+            layout.created_us,
+            requires_keys=layout.requires_keys,
+            batch_bytes_max=layout.batch_bytes_max,
+            message_bytes_max=layout.message_bytes_max,
+            has_partitions=layout.has_partitions,
+            has_pulsar_keys=layout.has_pulsar_keys,
+            partition_shards=tuple(layout.partition_shards),
+            key_partitions=layout.key_partitions,
+            knows_finished=layout.knows_finished,
+        )
 
     def shard(self, shard_id: int) -> ShardLocation | None:
         return self._by_id.get(shard_id)

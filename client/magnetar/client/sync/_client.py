@@ -118,6 +118,7 @@ class Client(OnlyBlocking):
         schema: SchemaOf[SentT] | None = None,
         timeout: float | None = None,
         key_hash: KeyHash | None = None,
+        sequence_gaps: bool = False,
     ) -> Producer[SentT]:
         """Creates a producer to use in a `with` block. See `magnetar.client.Client.producer`."""
         inner = self._inner.producer(
@@ -131,6 +132,7 @@ class Client(OnlyBlocking):
             schema=schema,
             timeout=timeout,
             key_hash=key_hash,
+            sequence_gaps=sequence_gaps,
         )
         return exported(Producer)(self._portal, inner)
 

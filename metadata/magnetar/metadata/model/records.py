@@ -772,6 +772,7 @@ class TopicRecord:
         lost_tails: The accepted losses in the topic's partitions, oldest first (see `restored_ends.py`).
         used_by_pulsar: Whether Pulsar's clients have published or subscribed, which rules out geo-replication.
         has_pulsar_keys: Whether Pulsar's producers have divided keys among the partitions, by their own hashes.
+        has_kafka_placement: Whether native producers choose a key's partition as Kafka's Java client does.
         replication_factor: The number of replicas that a Kafka client has requested, or 0. It is only reported.
         is_partitioned: Whether Pulsar's clients see partitions even while the topic has only one.
         restoring: While the topic is being restored, its source: the name of the archive object that describes the
@@ -803,6 +804,7 @@ class TopicRecord:
     used_by_pulsar: bool = False
     is_partitioned: bool = False
     has_pulsar_keys: bool = False
+    has_kafka_placement: bool = False
     restored_from: tuple[str, ...] = ()
     hidden_from_patterns: bool = False
     former_shards: tuple[FormerShard, ...] = ()

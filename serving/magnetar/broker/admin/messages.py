@@ -8,11 +8,13 @@ from collections.abc import Callable, Iterable, Iterator
 from copy import copy
 from functools import partial
 
+from magnetar.broker.admin.cancelled_keys import waiting_among
 from magnetar.broker.geo.service import GeoReplication
 from magnetar.broker.geo.unsent_ids import check_arrived
 from magnetar.broker.stats.group_reports import GroupReports
 from magnetar.broker.stats.shard_owners import ShardOwners
 from magnetar.broker.undo.schedules import restored_id
+from magnetar.broker_api.idempotency import mark_cancelled
 from magnetar.catalog.companion_topics import SCHEDULE_SUBSCRIPTION
 from magnetar.catalog.errors import RETRY_AFTER_MS, checked_name, operation_refused, topic_name
 from magnetar.catalog.geo_topics import with_gap
@@ -177,11 +179,16 @@ class MessageAdmin:
             end = max(one.end_offset for one in part.ranges)
             await self._topics.change(shard.topic, lambda record: with_gap(record, shard.shard_id, end))
         if name == SCHEDULE_SUBSCRIPTION and not part.dry_run:
+            await self._mark_keys(shard, part)
             await self._cancel_moved_copies(shard, part)
         response = await _skip(shard, name, part, for_undo=SAFE_DEFAULTS in self._features)
         if response.messages and not part.dry_run and SchedulerTask in shard.work:
             await self._geo().subscriptions.share_cancellation(shard)
         return response
+
+    async def _mark_keys(self, shard: ServedShard, part: pb.SkipMessagesRequest) -> None:
+        if SchedulerTask in shard.work and (offsets := waiting_among(shard, part)):
+            await mark_cancelled(shard, shard.shard_id, offsets)
 
     async def _cancel_moved_copies(self, shard: ServedShard, part: pb.SkipMessagesRequest) -> None:
         """Cancels what an interrupted move has left of one message. The original goes last, so a retry finds it."""

@@ -82,7 +82,7 @@ def followed_by_batch(batch: bytes | memoryview, place: pb.PartitionPlace, candi
 
 
 def _has_key_slots(batch: bytes | memoryview, header: BatchHeader) -> bool:
-    """With Pulsar's hashes, the slots are folded into the shard, so they do not show where the keys belong."""
+    """With another hash, the slots are folded into the shard, so they do not show where the keys belong."""
     return header.keyed and dict(extensions(batch, header)).keys().isdisjoint((PULSAR, KEY_HASH))
 
 

@@ -107,6 +107,7 @@ def restoring_topic(
         used_by_pulsar=old.used_by_pulsar,
         is_partitioned=old.is_partitioned,
         has_pulsar_keys=old.has_pulsar_keys,
+        has_kafka_placement=old.has_kafka_placement,
         replication_factor=old.replication_factor,
     )
 

@@ -14,7 +14,7 @@ from magnetar.broker_api.size_limits import SizeLimits
 from magnetar.catalog.companion_topics import Role
 from magnetar.catalog.errors import RETRY_AFTER_MS, NameNotFound, checked_name, topic_name
 from magnetar.catalog.geo_topics import check_claim
-from magnetar.catalog.partitions import partition_shards
+from magnetar.catalog.partitions import key_partitions, partition_shards
 from magnetar.catalog.policy import rules_of
 from magnetar.catalog.shard_history import why_foreign
 from magnetar.catalog.topics import TopicCatalog
@@ -369,13 +369,14 @@ class Resolver:
             knows_finished=self._knows_finished(),
             has_partitions=bool(record.partitions),
             has_pulsar_keys=record.has_pulsar_keys,
+            key_partitions=key_partitions(record),
             partition_shards=partition_shards(record) if record.partitions else (),
             batch_bytes_max=size_bytes_max,
             message_bytes_max=size_bytes_max + COLUMN_BYTES_MAX,
             shards=[
                 broker_pb2.ShardLocation(
                     shard_id=shard.shard_id,
-                    first_slot=SLOTS if shard.added else shard.first_slot,  # An empty range gets no messages.
+                    first_slot=SLOTS if shard.added else shard.first_slot,  # No slot leads to an added shard.
                     last_slot=shard.last_slot,
                     state=shard.state.value,  # type: ignore[arg-type]  # same numbers
                     parents=shard.parents,

@@ -25,6 +25,7 @@ from magnetar.broker.undo.shares import Share, partitioners_of
 from magnetar.broker.undo.survey import OldTopic, ShardPlan, Survey
 from magnetar.catalog.errors import operation_refused
 from magnetar.catalog.layout import open_shards
+from magnetar.catalog.partitions import key_partitions
 from magnetar.catalog.shard_history import shard_ids
 from magnetar.managed_log.cursors.cursor import Cursor, CursorTable
 from magnetar.metadata.model.controls import NO_CONTROLS, DeliveryControls
@@ -137,13 +138,15 @@ async def _partitioners(old: OldTopic) -> int:
     if not old.record.partitions:
         return NATIVE
     places = places_of(old.record)
-    return partitioners_of(
+    found = partitioners_of(
         [
             (places[plan.source.shard_id], batch)
             for plan in old.shards
             for batch in await plan.source.last_batches(SAMPLED_BATCHES)
         ]
     )
+    # Slots may fit a small sample by chance, but no producer of such a topic follows them.
+    return found & ~NATIVE if key_partitions(old.record) else found
 
 
 async def _followed_by(
@@ -153,7 +156,8 @@ async def _followed_by(
     targets, place = open_shards(old), None
     if plan.source.shard_id not in targets:
         return plan
-    if _places(later) == _places(old) and len(shards) == len(targets):
+    is_alike = _places(later) == _places(old) and key_partitions(later) == key_partitions(old)
+    if is_alike and len(shards) == len(targets):
         own = open_shards(later)[targets.index(plan.source.shard_id)]
         shards = [one for one in shards if one.shard_id == own]
     elif len(targets) > 1:

@@ -147,6 +147,7 @@ def _united(records: Sequence[TopicRecord]) -> TopicRecord:
         used_by_pulsar=last.used_by_pulsar,
         is_partitioned=last.is_partitioned,
         has_pulsar_keys=last.has_pulsar_keys,
+        has_kafka_placement=last.has_kafka_placement,
     )
 
 

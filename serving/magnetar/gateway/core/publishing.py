@@ -22,6 +22,7 @@ from magnetar.client import (
 from magnetar.client._tooling.producers import (
     MESSAGE_BYTES_MAX,
     REFUSALS,
+    SequenceGap,
     failure_among,
     message_limit,
     message_limit_if_missing,
@@ -92,7 +93,7 @@ class Publisher:
         # An open producer may be outdated, because its topic was deleted, another gateway has used its name, or a
         # numbered message was refused. Sending again stores nothing twice: a deleted topic has no messages, and a named
         # producer's messages are numbered.
-        with suppress(ProducerFenced, TopicNotFound, *([ClientClosed] if name else [])):
+        with suppress(ProducerFenced, TopicNotFound, *([ClientClosed, SequenceGap] if name else [])):
             return await self._send(token, topic, new, name, sequence)
         return await self._send(token, topic, new, name, sequence)
 
@@ -127,9 +128,10 @@ class Publisher:
 def _is_broken(error: Exception) -> bool:
     """Returns whether a producer must be replaced after this error.
 
-    After any failure to store a message, a producer may have stopped or may still have errors to report.
+    After any failure to store a message, a producer may have stopped or may still have errors to report. After a gap,
+    it may not know the numbers that another gateway has stored.
     """
-    return not isinstance(error, InvalidArgument | MessageTooLarge | PartlyStored)
+    return isinstance(error, SequenceGap) or not isinstance(error, InvalidArgument | MessageTooLarge | PartlyStored)
 
 
 async def _stored(producer: Producer, new: NewMessages, sequence: int | None) -> list[str]:

@@ -52,6 +52,9 @@ def slots_in(batches: Iterable[bytes | memoryview], first_slot: int, width: int)
         header = parse_header(data, check=False)
         is_native = kafka_records_of(data) is None
         found += slots(data, header) if is_native else slots_of_records(data, header, first_slot, width)
+    if found and width < SLOTS and not first_slot <= min(found) <= max(found) < first_slot + width:
+        # A restore has taken batches from a topic with other shards.
+        return array("H", [first_slot + (slot - first_slot) % width for slot in found])
     return found
 
 

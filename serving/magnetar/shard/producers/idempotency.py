@@ -8,6 +8,7 @@
    last message has left the window. Until then, a lookup can return an older message, so the caller compares its time.
 4. The fingerprints of a parent are too large for the transaction that creates its children. A sealed parent keeps them,
    and a child `awaits_parents` until it has fetched those of its slots (`broker_api/idempotency.py`).
+5. A cancelled message gets the checksum CANCELLED, so that its repeats are refused like those with another payload.
 """
 
 import sys
@@ -19,11 +20,15 @@ from itertools import compress
 from struct import iter_unpack
 from typing import NamedTuple
 
+from pyroaring import BitMap64
+
 from magnetar.v1 import cursor_pb2
 from magnetar.wire.idempotency import FINGERPRINT_BYTES
 
 CHUNK_KEYS = 1_800
 """This many fingerprints fit into a chunk of the producer table, with their offsets, times and checksums."""
+
+CANCELLED = 0xFFFFFFFF
 
 AWAITS_PARENTS = cursor_pb2.ProducerTableChunk(awaits_idempotency_keys=True).SerializeToString()
 """The chunk of the producer table with which a child is created if a parent has fingerprints."""
@@ -179,6 +184,16 @@ class KeyTable:
             self.chunks.append(chunk)
             self._chunk_of.update(dict.fromkeys(chunk, chunk))
             self._remembered += len(chunk)
+
+    def mark_cancelled(self, shard_id: int, offsets: BitMap64) -> bool:
+        """Follows rule 5 for these messages of a shard. Returns whether any has a key."""
+        is_found, first, end = False, offsets.min(), offsets.max() + 1
+        for chunk in self.chunks:
+            if chunk.shard_id == shard_id:
+                for index in range(bisect_left(chunk.offsets, first), bisect_left(chunk.offsets, end)):
+                    if chunk.offsets[index] in offsets:
+                        chunk.checksums[index], is_found = CANCELLED, True
+        return is_found
 
     # --- forgetting ---
 

@@ -2,7 +2,7 @@
 
 1. A topic is linked if its namespace is replicated and its policy does not leave it out. This needs no peer.
 2. A linked topic that exists in only one cluster is created in the other, unless it is stale (`stale_copies.py`).
-3. The standby's topic takes over the retention and replication settings of the primary's topic.
+3. The standby's topic takes over the retention, replication settings and placement of keys of the primary's topic.
 4. Two linked topics without a conflict are paired. If the peer's topic has a new origin, the link starts again at the
    earliest message.
 5. A topic that is left out stays in the state LEAVING until the peer has unlinked its topic, too. If it could be
@@ -104,6 +104,7 @@ def template_of(peer: Definition, namespace: GeoNamespace, policies: Mapping[str
         kafka_settings=theirs.kafka_settings,
         exact_retention=theirs.exact_retention,
         replication_factor=theirs.replication_factor,
+        has_kafka_placement=theirs.has_kafka_placement,
     )
     return (
         _with_policy_geo(record, True, policies)
@@ -207,6 +208,7 @@ def _following(record: TopicRecord, primary: Definition, policies: Mapping[str, 
     theirs = primary.record
     record = replace(record, kafka_settings=theirs.kafka_settings, exact_retention=theirs.exact_retention)
     record = replace(record, replication_factor=theirs.replication_factor or record.replication_factor)
+    record = replace(record, has_kafka_placement=theirs.has_kafka_placement)
     inherited, policy = policy_of(replace(record, policy=Policy()), policies), record.policy
     patterns = inheritable(primary.applied.geo.geo_subscriptions, inherited.geo.geo_subscriptions, mode)
     wanted = replace(primary.applied, geo=GeoPolicy(True, patterns))

@@ -24,8 +24,10 @@ from magnetar.catalog.partitions import missing_shards
 from magnetar.catalog.policy import policy_of
 from magnetar.catalog.topic_cache import CAS_ATTEMPTS, StoredTopic
 from magnetar.metadata import listing
+from magnetar.metadata.cluster.feature_level import feature_blocker
 from magnetar.metadata.model.codec import DamagedRecord, decode_policy, decode_topic, encode_policy, encode_topic
 from magnetar.metadata.model.geo_records import GeoNamespace, GeoPeer
+from magnetar.metadata.model.levels import SAFE_DEFAULTS
 from magnetar.metadata.model.records import LinkState, Policy, Scaling, ShardState, TopicPurpose, TopicRecord
 from magnetar.metadata.store import Delete, Operation, Put, unchanged
 from magnetar.node.authorization import Rule
@@ -159,6 +161,9 @@ class TopicSync:
         self, stored: StoredNamespace, own: StoredTopic | None, peer: Definition | None, policies: Policies
     ) -> bool:
         """Returns False if the topic has to be read and compared again."""
+        is_new = peer and peer.record.has_kafka_placement and not (own and own.record.has_kafka_placement)
+        if peer and is_new and await feature_blocker(self._parts.store, self._parts.keyspace, SAFE_DEFAULTS):
+            peer = replace(peer, record=replace(peer.record, has_kafka_placement=False))
         if own is None:
             return peer is None or await self._create(stored, peer, policies)
         if own.record.is_hidden:
