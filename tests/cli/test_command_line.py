@@ -74,7 +74,7 @@ def test_topics_are_created_listed_described_and_deleted(cluster: Any) -> None:
     for shard in description["shards"]:
         assert set(shard) == {
             "shard", "slots", "state", "parents", "owner", "start_offset", "end_offset", "segments", "stalled_because",
-            "archive", "added", "compacted_to", "dirty_bytes", "compaction_problem", "end_known",
+            "archive", "added", "compacted_to", "dirty_bytes", "compaction_problem", "end_known", "oldest",
         }  # fmt: skip
         assert (shard["state"], shard["parents"], shard["start_offset"], shard["end_offset"]) == ("OPEN", [], 0, 0)
         assert shard["owner"] in (None, "broker0")

@@ -2,6 +2,7 @@
 
 import pytest
 
+from magnetar.client import OperationRefused
 from magnetar.runtime.policies import POLICIES
 from magnetar.tier.location import open_store
 from magnetar.v1.tier_pb2 import TierLocation
@@ -36,6 +37,9 @@ async def test_every_setting_is_kept_or_reported(cluster, tmp_path, command):
     else:
         found, reset = await admin.topics.restore(TOPIC, await cluster.moment(), as_topic="u"), set()
     assert found.reset_settings == {name: str(SETTINGS[name]) for name in reset}
+    if command == "tier":
+        with pytest.raises(OperationRefused, match="restored from an archive"):
+            await admin.subscriptions.create("u", "first")
     after = await admin.topics.policy("u")
     kept = {
         name for name in POLICIES if (getattr(after, name), after.sources[name]) == (getattr(before, name), "topic")
@@ -100,3 +104,15 @@ async def test_a_topic_that_loses_its_compaction_keeps_its_keys_after_they_are_c
     await cluster.roll("t")
     await cluster.rounds()
     assert await cluster.numbers("t") == [0, 1, 2]
+
+
+async def test_a_restored_topic_keeps_the_default_retention_and_its_finished_messages(cluster):
+    await cluster.send("t", range(3))
+    assert await cluster.backlog("t", "s", 3) == [0, 1, 2]
+    await cluster.admin.subscriptions.delete("t", "s")
+    await cluster.send("t", [3])
+    found = await cluster.admin.topics.restore("t", await cluster.moment(), as_topic="u")
+    assert found.reset_settings == {}
+    assert (await cluster.admin.topics.policy("u")).sources["retention"] == "default"
+    assert await cluster.numbers("u") == [0, 1, 2, 3]
+    assert await cluster.backlog("u", "s", 1) == [3]

@@ -85,7 +85,10 @@ async def test_only_the_subscription_that_failed_gets_them_as_they_were(client: 
 @pytest.mark.slow
 async def test_one_that_was_published_before_the_call_was_interrupted_is_stored_once(client: Client) -> None:
     await fail(client, b"1", b"2")
-    with patch.object(redrive.StreamConsumer, "ack", side_effect=InterruptedError), pytest.raises(InterruptedError):
+    with (
+        patch.object(redrive.StreamConsumer, "ack_up_to", side_effect=InterruptedError),
+        pytest.raises(InterruptedError),
+    ):
         await client.admin.topics.redrive(DEAD)
     assert (await client.admin.topics.redrive(DEAD)).messages == 2
     await received(client, "q", 2)

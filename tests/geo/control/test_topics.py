@@ -245,3 +245,10 @@ async def test_the_peer_cannot_name_topics_outside_its_namespace(regions: Region
         request = geo_pb2.ListDefinitionsRequest(namespace=NAMESPACE, sender=sender, **fields)
         with pytest.raises(RpcError, match="of its namespace"):
             await connection.call("ListDefinitions", request, geo_pb2.ListDefinitionsResponse)
+
+
+async def test_the_standby_takes_over_a_longer_retention_of_the_namespace(regions: Regions) -> None:
+    await enable(regions)
+    await (await regions.east.client()).admin.namespaces.policy(NAMESPACE, retention="30d")
+    known = regions.west.broker.topics.policies
+    await eventually(lambda: NAMESPACE in known.known and known.known[NAMESPACE].keeping.retention_us == 720 * HOUR_US)

@@ -341,9 +341,14 @@ def test_a_file_for_java_may_have_surrogate_pairs_and_settings_for_brokers(tmp_p
     assert read_endpoint("old", "", file).settings == {"ssl.key.password": "\U0001f600"}
 
 
-async def test_a_native_topic_without_retention_does_not_pass_for_one_with_seven_days(old, new, new_broker, compare):
+async def test_a_native_topic_with_a_retention_of_0_does_not_pass_for_one_with_seven_days(
+    old, new, new_broker, compare
+):
     await asyncio.to_thread(old.create, "orders")
     await new_broker.topics.create("public/default/orders", 1)
+    assert (await compare())[0] == 0
+    async with connect(new_broker.address) as client:
+        await client.admin.topics.policy("orders", retention=0)
     assert (await compare())[0] == 10
     assert (await compare("--print", "topics"))[1]["lines"][-1].endswith("'retention.ms=[604800000]'")
     await asyncio.to_thread(new.alter, "orders", "retention.ms", "604800000")

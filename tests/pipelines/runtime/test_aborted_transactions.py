@@ -25,7 +25,7 @@ from testing.older_servers import restore_without_former_shards
 from testing.open_transaction import publish_aborted
 from testing.undo_world import undoable_cluster
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("deleting_finished")]
 
 PATIENCE_S = 60.0
 

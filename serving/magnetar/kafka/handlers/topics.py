@@ -44,6 +44,7 @@ from magnetar.kafka.partitions.topic_ids import NO_ID
 from magnetar.kafka.protocol.apis import RULES, ApiKey, Handlers, KafkaRequest, Message, Response
 from magnetar.kafka.protocol.errors import ErrorCode
 from magnetar.kafka.protocol.slices import in_slices
+from magnetar.metadata.model.levels import SAFE_DEFAULTS
 from magnetar.metadata.model.records import Cleanup, Policy, TieringPolicy, TopicPurpose, TopicRecord
 from magnetar.node.authorization import Rule
 from magnetar.node.rpc import RpcError
@@ -193,7 +194,8 @@ class TopicRequests:
                 return [ShownSetting(CLEANUP, "compact", ValueType.LIST, SettingSource.BROKER, is_read_only=True)]
             record = await self._visible(topic)
             shown, rules = self._shown_topic(record), rules_of(record, self._topics.policies.known)
-            if request.client_id == client_ids.COMPARE and not rules.keeps_acknowledged:
+            has_history = rules.keeps_acknowledged or (rules.has_default and SAFE_DEFAULTS in self._broker.features)
+            if request.client_id == client_ids.COMPARE and not has_history:
                 shown.append(ShownSetting(client_ids.NO_RETENTION, "true", ValueType.BOOLEAN, SettingSource.BROKER))
             return shown
         if kind == GROUP_RESOURCE:
