@@ -20,6 +20,7 @@ REMOVED: dict[str, str] = {
     "*strict?idempotency*": "Remove the policy, because a reused idempotency key is always an error",
     "*.payload_differs": "Catch `IdempotencyKeyReused`, whose `first_id` is the id that `send` returned",
     "*.OrderRefused*": "Write `OperationRefused`, which was another name of the same class",
+    "*.sql(strict)": "Remove the argument, because a value that does not fit its column now stops the run",
     "*(catch_up)": "Remove the argument, because a missed periodic message is always published",
     "*.run(await_returned)": "Return None from a handler whose work should outlive the message",
     "*.run(await_threads)": "Make long handlers stop by themselves, or set `ack_timeout`",
@@ -27,6 +28,12 @@ REMOVED: dict[str, str] = {
 """The upgrade step for each pattern of names in the recorded API. An argument is written `FUNCTION(ARGUMENT)`."""
 
 EDITS: list[Edit] = [
+    Edit(
+        "docs/reference/pipelines.md",
+        'DuckDB("post.duckdb", "parcels"))',
+        'DuckDB("post.duckdb", "parcels"), errors="dead-letter")',
+        'Pass `errors="dead-letter"` to a query that may skip the rows which do not fit its columns',
+    ),
     Edit(
         "docs/clients/periodic.md",
         'cron="30 6 * * *", timezone="Europe/Berlin", catch_up="2d"',

@@ -359,7 +359,6 @@ class Pipeline:
         timezone: str | None = None,
         session: str | timedelta | None = None,
         per: str | Sequence[str] | None = None,
-        strict: bool = False,
         keep_properties: bool = False,
     ) -> None:
         """Adds a step that publishes the results of a query.
@@ -383,14 +382,13 @@ class Pipeline:
                 message, or no key if it belongs to a window. A running query may have several key columns, and by
                 default is keyed by its groups, its partitions or the key of its table.
             name: The name of the step. Defaults to the name of the target.
-            errors: What happens to a row for which the query fails, or whose result the target cannot accept. "stop"
-                ends the run. "dead-letter" sends the row to the topic `<stream>.<pipeline>.dead`, and is allowed only
-                without `every`.
+            errors: What happens to a row with a value that does not fit a column which the query uses, for which the
+                query fails, or whose result the target cannot accept. "stop" ends the run. "dead-letter" sends the row
+                to the topic `<stream>.<pipeline>.dead`. A query that fails for a whole window always ends the run.
             ttl: How long a running query keeps a key that gets no more rows. By default, it keeps all keys.
             timezone: The time zone, such as "Europe/Berlin", at whose midnight windows of days, weeks or months begin.
             session: The longest pause between two rows of a session window. The query runs once for each session.
             per: The column or columns, such as "user_id", that group the rows. Each group has its own sessions.
-            strict: Whether a valid row of a topic with a schema stops the run if it does not fit its column.
             keep_properties: Whether a result has the properties of its input message.
 
         Raises:
@@ -404,7 +402,6 @@ class Pipeline:
             if size is not None and step.tables and not step.streams and not step.histories:
                 step, size = pipeline._with_table_windows(step, size), None
             step = pipeline._with_key(pipeline._with_views(_with_windows(step, size, session, per)), key, ttl)
-            step = _with_flags(step, strict=strict)
             pipeline._add(pipeline._with_deletions(step, keep_properties=keep_properties))
             pipeline._undeclared |= {one.name.lower() for one in step.inputs} - pipeline._inputs.keys()
             pipeline._inputs |= {one.name.lower(): one for one in step.inputs}
@@ -693,12 +690,6 @@ def _place(sink: str) -> str:
     return sink.rstrip("/") if "://" in path else f"{kind}:{os.path.realpath(path)}"
 
 
-def _with_flags(step: SqlStep, *, strict: bool) -> SqlStep:
-    if strict and step.errors != "stop":
-        raise InvalidArgument('strict=True stops at the rows that errors="dead-letter" skips: pass only one')
-    return replace(step, is_strict=strict)
-
-
 def _without_tumble(query: str, *, has_windows: bool = False) -> str:
     from magnetar.pipelines._model.sql.tumble import without_tumble
 
@@ -722,11 +713,6 @@ def _with_windows(
             )
         return step
     check_streams([one.name for one in step.streams], step.within_us)
-    if step.errors != "stop":
-        raise InvalidArgument(
-            "a query with windows fails for a whole window, so no single row can become a dead letter: leave out "
-            "errors="
-        )
     return replace(step, size=size or WindowSize(SECOND_US, SECOND_US), session=session)
 
 

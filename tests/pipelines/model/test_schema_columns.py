@@ -170,7 +170,9 @@ def server():
 
 def sales():
     pipeline = Pipeline("sales")
-    pipeline.sql("SELECT id, total * 2 AS double, day + 1 AS next, sold_at FROM sales", to="sales-out")
+    pipeline.sql(
+        "SELECT id, total * 2 AS double, day + 1 AS next, sold_at FROM sales", to="sales-out", errors="dead-letter"
+    )
     return pipeline
 
 
@@ -212,7 +214,7 @@ async def test_a_query_runs_before_the_first_message_and_gives_up_rows_that_do_n
         coupon = {"name": "coupon", "type": ["null", "string"], "default": None}
         await client.admin.schemas.register("sales-value", avro(*first, coupon))
         changed = Pipeline("sales")
-        changed.sql("SELECT coupon FROM sales", to="sales-out")
+        changed.sql("SELECT coupon FROM sales", to="sales-out", errors="dead-letter")
         await PipelineRun(client, changed, wait=False).run()
         assert (await find_pipeline_columns(client, changed)).results == {"sales-out": {"coupon": "VARCHAR"}}
 

@@ -27,7 +27,7 @@ def queried(query, rows, sample=1, **stream):
     """Returns the results and the reasons of the dead letters. The first `sample` rows decide the columns."""
     pipeline, state = Pipeline("p"), PipelineState()
     pipeline.stream("rows", **stream)
-    pipeline.sql(query, to="out")
+    pipeline.sql(query, to="out", errors="dead-letter")
     queries = Queries(pipeline, state, ResultColumns(state, {}))
     queries.learn(ROWS, messages(*rows[:sample]))
     outcome = queries.handle(ROWS, messages(*rows))

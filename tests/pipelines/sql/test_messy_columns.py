@@ -10,7 +10,7 @@ import duckdb
 import pytest
 
 from magnetar.client import InvalidArgument, Schema
-from magnetar.pipelines import Pipeline
+from magnetar.pipelines import Pipeline, testing
 from magnetar.pipelines._model.functions import InputRow, StepFailed
 from magnetar.pipelines._model.schema_columns import columns_in
 from magnetar.pipelines._sql.queries import Queries
@@ -99,7 +99,7 @@ def outcome(query, rows, schema=None, declared=None, sample=None):
     """Returns the results and the positions of the dead letters."""
     pipeline = Pipeline("p")
     pipeline.stream("t", columns=dict.fromkeys("ab", declared) if declared else {})
-    pipeline.sql(query, to="out", key="id")
+    pipeline.sql(query, to="out", key="id", errors="dead-letter")
     found = started(pipeline, rows[:sample], schema).handle(TOPIC, inputs(rows))
     return final_rows([(one.key, one.payload) for _, some in found.results for one in some]), dict(found.dead)
 
@@ -267,7 +267,7 @@ def test_a_pattern_that_quotes_or_escapes_affect_is_refused(condition):
 
 
 @pytest.mark.parametrize("seen", ["", "2026-01-01T00:00:00.123456789Z"])
-def test_a_valid_row_that_does_not_fit_is_a_dead_letter_unless_the_step_is_strict(seen):
+def test_a_valid_row_that_does_not_fit_stops_the_run_unless_the_step_allows_dead_letters(seen):
     rows, schema = rows_of(["2026-01-01T00:00:00Z", seen]), {"type": "string", "format": "date-time"}
 
     def dead(**options):
@@ -276,11 +276,55 @@ def test_a_valid_row_that_does_not_fit_is_a_dead_letter_unless_the_step_is_stric
         valid = [InputRow(json.dumps(row).encode(), publish_time_us=0, value=row) for row in rows]
         return list(dict(started(pipeline, rows[:1], schema).handle(TOPIC, valid).dead))
 
-    assert dead() == dead(errors="stop") == [1]
-    with pytest.raises(StepFailed, match="leave out strict=True"):
-        dead(strict=True)
-    with pytest.raises(InvalidArgument, match="only one"):
-        dead(strict=True, errors="dead-letter")
+    assert dead(errors="dead-letter") == [1]
+    with pytest.raises(StepFailed, match='skip such rows with errors="dead-letter"'):
+        dead()
+
+
+ODD = [{"id": 1, "zip": 10115, "price": 10}, {"id": 2, "zip": "SW1A", "price": 500.5}, {"id": 3, "zip": 7, "price": 1}]
+
+
+@pytest.mark.parametrize("is_table", [False, True])
+def test_a_field_that_no_query_uses_removes_no_row(is_table):
+    def pipeline(query):
+        found = Pipeline("p")
+        (found.table if is_table else found.stream)("t", columns={"zip": "BIGINT"}, **{"key": "id"} if is_table else {})
+        found.sql(query, to="out", name=query.split()[1][:3])
+        return found
+
+    state = PipelineState()
+    queries = Queries(pipeline("SELECT sum(price) AS n FROM t"), state, ResultColumns(state, {}))
+    queries.learn(TOPIC, inputs(ODD[:1]))
+    found = queries.handle(TOPIC, inputs(ODD))
+    assert (json.loads(found.results[-1][1][-1].payload), found.dead) == ({"n": 511.5}, [])
+    if is_table:  # A later step reads the stored rows.
+        later = Queries(pipeline("SELECT max(price) AS n FROM t"), state, ResultColumns(state, {}))
+        assert [json.loads(one.payload) for _, some in later.advance(None) for one in some] == [{"n": 500.5}]
+
+
+def test_only_the_queries_that_use_a_field_skip_a_row_for_it():
+    pipeline = Pipeline("p")
+    pipeline.stream("t", columns={"zip": "BIGINT"})
+    pipeline.sql("SELECT id, zip FROM t", to="labels", errors="dead-letter")
+    pipeline.sql("SELECT max(zip) AS n FROM t", to="last", every="1 day", errors="dead-letter")
+    pipeline.sql("SELECT id FROM t", to="ids")
+    pipeline.sql("SELECT sum(price) AS n FROM t", to="daily", every="1 day")
+    assert testing.run(pipeline, {"t": ODD}) == {
+        "labels": [{"id": 1, "zip": 10115}, {"id": 3, "zip": 7}],
+        "last": [{"n": 10115}],
+        "ids": [{"id": 1}, {"id": 2}, {"id": 3}],
+        "daily": [{"n": 511.5}],
+        "t.p.dead": [ODD[1]],
+    }
+
+
+@pytest.mark.parametrize("query", ["SELECT id, zip FROM t", "FROM t", "SELECT t AS whole FROM t"])
+def test_a_query_that_uses_a_field_stops_at_a_value_that_does_not_fit(query):
+    pipeline = Pipeline("p")
+    pipeline.stream("t", columns={"zip": "BIGINT"})
+    pipeline.sql(query, to="out")
+    with pytest.raises(StepFailed, match='"zip": "JSON"'):
+        testing.run(pipeline, {"t": ODD})
 
 
 @pytest.mark.parametrize("condition", ["a > '2025'", "upper((a::STRUCT(x JSON)).x) = 'A'"])

@@ -597,7 +597,7 @@ def test_rows_that_fit_no_window_are_not_read_again():
 def test_times_that_no_calendar_has_are_dead_letters_and_end_no_run():
     pipeline = Pipeline("p")
     pipeline.stream("clicks", time="seen")
-    pipeline.sql("SELECT seen FROM clicks", to="out")
+    pipeline.sql("SELECT seen FROM clicks", to="out", errors="dead-letter")
     results = run(pipeline, {"clicks": [{"seen": 0}, {"seen": 1}, {"seen": -90_000_000_000}]})
     assert results["out"] == [{"seen": "1970-01-01T00:00:00Z"}, {"seen": "1970-01-01T00:00:01Z"}]
     assert len(results["clicks.p.dead"]) == 1
@@ -637,11 +637,6 @@ def test_a_row_that_fails_in_a_query_is_a_dead_letter_if_the_step_says_so(bad, t
         outcome()
     good = [{"n": 1.0, "name": "a"}, {"n": 3.0, "name": "c"}]
     assert outcome(errors="dead-letter") == {target.name: good, "clicks.p.dead": [bad]}
-
-
-def test_a_query_with_windows_has_no_dead_letters_for_its_errors(pipeline):
-    with pytest.raises(InvalidArgument, match="leave out errors="):
-        pipeline.sql("SELECT count(*) FROM clicks", every="1 minute", to="found", errors="dead-letter")
 
 
 def test_the_error_for_a_sum_of_text_says_how_it_becomes_a_number(pipeline):

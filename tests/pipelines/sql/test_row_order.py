@@ -94,7 +94,7 @@ def test_a_fraction_in_another_window_does_not_change_a_result(other):
 @pytest.mark.parametrize(("selected", "dead"), [("*", 1), ("list(r) AS found", 1), ("count(*) AS n", 0)])
 def test_a_value_of_another_kind_has_the_same_effect_on_an_open_window_after_a_restart(selected, dead):
     pipeline, state, found = Pipeline("p"), PipelineState(), []
-    pipeline.sql(f"SELECT {selected} FROM rows r", every="1 minute", to="out")
+    pipeline.sql(f"SELECT {selected} FROM rows r", every="1 minute", to="out", errors="dead-letter")
     payloads = [b'{"v": {"a": 10}}', b'{"v": {"a": 0.5, "b": 1}}', b'{"v": "text"}']
     for is_new in (True, False):
         rows = [InputRow(one, publish_time_us=1 << 50, offset=at, is_new=is_new) for at, one in enumerate(payloads)]
@@ -211,7 +211,7 @@ def test_a_table_whose_integers_a_join_would_show_as_doubles_needs_a_declaration
 def test_a_join_by_name_can_use_a_column_with_several_kinds_of_values(join):
     pipeline = Pipeline("p")
     pipeline.table("users", key="id")
-    pipeline.sql(f"SELECT name FROM rows {join} WHERE name IS NOT NULL", to="out")
+    pipeline.sql(f"SELECT name FROM rows {join} WHERE name IS NOT NULL", to="out", errors="dead-letter")
     users = [{"id": 2, "name": "Ann", "score": 1}, {"id": 3, "name": "Bo", "score": 1.5}]
     rows = [{"id": 2}, {"id": 1.5}, {"id": "3"}]
     found = run(pipeline, {"users": users, "rows": rows})
@@ -225,7 +225,7 @@ def test_a_join_by_name_can_use_a_column_with_several_kinds_of_values(join):
 )
 def test_a_json_number_is_never_rounded_without_an_explicit_cast(condition, rejected):
     pipeline, state = Pipeline("p"), PipelineState()
-    pipeline.sql(f"SELECT n FROM rows WHERE {condition}", to="out")
+    pipeline.sql(f"SELECT n FROM rows WHERE {condition}", to="out", errors="dead-letter")
     rows = [InputRow(text({"n": n, "item": {"n": n}}).encode()) for n in (2, 1.5, "2", 2.0, None, 1, 7)]
     Queries(pipeline, state, ResultColumns(state, {})).learn(TOPIC, rows)
     dead = Queries(pipeline, state, ResultColumns(state, {})).handle(TOPIC, rows).dead
@@ -249,7 +249,7 @@ BUYER = {"buyer": "STRUCT(name VARCHAR, pets STRUCT(age BIGINT)[])"}
 def test_a_declared_struct_ignores_only_the_fields_that_no_result_would_have(selected, rejected):
     pipeline, state = Pipeline("p"), PipelineState()
     pipeline.stream("rows", columns=BUYER)
-    pipeline.sql(f"SELECT {selected} FROM rows{')' * selected.count('(SELECT')}", to="out")
+    pipeline.sql(f"SELECT {selected} FROM rows{')' * selected.count('(SELECT')}", to="out", errors="dead-letter")
     buyers = [{"name": "a", "unset": None}, {"vip": True}, {"pets": [{"age": 1, "kind": "cat"}]}]
     rows = [InputRow(text({"buyer": buyer}).encode()) for buyer in buyers]
     Queries(pipeline, state, ResultColumns(state, {})).learn(TOPIC, rows[:1])

@@ -5,7 +5,6 @@ import json
 import pytest
 
 from magnetar.client import LATEST, MagnetarError, Schema, connect
-from magnetar.client.schema import PREFIX_BYTES
 from magnetar.pipelines import Pipeline
 from magnetar.pipelines._runtime.runner import PipelineRun
 from testing.forked_standalone import standalone
@@ -44,13 +43,10 @@ async def test_a_column_follows_another_case_and_another_type(address):
         assert await payloads(client, "a-out") == [b'{"v":1}', b'{"v":"two"}']
 
 
-async def test_an_invalid_row_is_a_dead_letter_but_a_valid_row_stops_a_query_that_cannot_follow(address):
+async def test_a_valid_row_stops_a_query_that_cannot_follow_its_schema(address):
     first, second = (Schema.json(json.dumps({"properties": {"n": {"type": one}}})) for one in ("integer", "string"))
     query = "SELECT n + 1 AS v FROM b"
     async with connect(address) as client:
         await send_and_run(client, "b", query, first, {"n": 1})
-        invalid = (await payloads(client, "b"))[0][:PREFIX_BYTES] + b'{"n":"x"}'
-        await send_and_run(client, "b", query, None, invalid)
         with pytest.raises(MagnetarError, match=r"n has type BIGINT.*declare a type"):
             await send_and_run(client, "b", query, second, {"n": "two"})
-        assert await payloads(client, "b.b.dead") == [invalid]

@@ -1,8 +1,8 @@
 """Converts rows to columns for SQL, and infers the columns of a topic.
 
 The columns come from the user's declarations, the topic's schema and its first rows. Later rows can add fields and
-widen types, including those of nested fields. No value is silently rounded or turned into NULL. A row with a value that
-does not fit becomes a dead letter, and only a missing field is NULL.
+widen types, including those of nested fields. No value is silently rounded or turned into NULL. A value that does not
+fit is NULL only for the queries that do not use its column.
 
 Pure: this module does no I/O.
 """
@@ -82,6 +82,7 @@ class TopicColumns:
         shape: The defaults and aliases of the topic's newest schema.
         guarded: The paths of the fields that reject the values that a query would change. See `Rules.guarded`.
         schema: The topic's newest schema, with the spelling of the columns.
+        unused: The columns that no query uses. A stored row keeps its place although one of their values does not fit.
     """
 
     types: Mapping[str, str]
@@ -93,6 +94,7 @@ class TopicColumns:
     shape: Shape = NO_RULES
     guarded: frozenset[str | Guard] = frozenset()
     schema: TopicSchema = field(default=NO_SCHEMA, compare=False)
+    unused: frozenset[str] = field(default=frozenset(), compare=False)
 
     def encode(self) -> bytes:
         stored = {"types": dict(self.types), "time": self.time, "units": dict(self.units), "large": sorted(self.large)}
@@ -307,6 +309,11 @@ def to_rows(
     return convert(columns, group, range(len(group)), stored)
 
 
+def with_nulls(columns: TopicColumns, rows: RowGroup, places: Sequence[int]) -> pa.Table:
+    """Converts readable rows that do not fit, with NULL for the values that do not, and without further fields."""
+    return _one_by_one(replace(columns, unused=frozenset(columns.types)), rows, places, False, is_lenient=True)[0]
+
+
 def is_bulk(table: pa.Table) -> bool:
     """Returns whether `to_rows` parsed all rows in bulk. If so, no integer was written in a form such as 10.0."""
     return bool(table.schema.metadata == _BULK)
@@ -339,8 +346,9 @@ def _are_doubtful(columns: TopicColumns, payloads: Sequence[bytes]) -> bool:
 
 
 def _one_by_one(
-    columns: TopicColumns, rows: RowGroup, places: range, stored: bool
+    columns: TopicColumns, rows: RowGroup, places: Sequence[int], stored: bool, *, is_lenient: bool = False
 ) -> tuple[pa.Table, list[tuple[int, str]]]:
+    is_lenient = is_lenient or stored
     dead: dict[int, str] = {}
     readable: list[int] = []
     objects: list[dict[str, Any]] = []
@@ -353,7 +361,7 @@ def _one_by_one(
         except ValueError as error:
             dead[index] = f"the row cannot be read: {error}"
             continue
-        if not stored and not one.keys() <= known:
+        if not is_lenient and not one.keys() <= known:
             dead[index] = f"field {min(one.keys() - known)!r} cannot be added, because the rows have too many fields"
             continue
         objects.append(one)
@@ -367,13 +375,29 @@ def _one_by_one(
             for at, _ in failed:
                 values[at] = recast(arrow_type(type), values[at])
             arrays[name], failed = to_array(arrow_type(type), values, name, columns.rules(name, stored=stored))
-        for at, reason in failed:
+        for at, reason in () if is_lenient and name in columns.unused else failed:
             dead.setdefault(readable[at], reason)
     times = _times(rows, readable, arrays[columns.time] if columns.time else None)
     table = pa.table({**arrays, INDEX: pa.array(readable, pa.int64()), TIME: times})
     if len(dead) > unreadable:
         table = table.filter(pa.array([index not in dead for index in readable], pa.bool_()))
     return table, sorted(dead.items())
+
+
+def misfits(columns: TopicColumns, row: InputRow) -> dict[str, str]:
+    """Returns the reason for each field of a row that does not fit. It is empty if the row cannot be read."""
+    found = {}
+    with suppress(ValueError):
+        for name, value in _reader(columns)(object_of(row.payload)).items():
+            if name in columns.types:
+                type = arrow_type(columns.types[name])
+                failed = to_array(type, [value], name, columns.rules(name))[1]
+                if failed and columns.is_mirrored:
+                    failed = to_array(type, [recast(type, value)], name, columns.rules(name))[1]
+                found |= {name: failed[0][1]} if failed else {}
+            elif name not in columns.hidden:
+                found[name] = f"field {name!r} cannot be added, because the rows have too many fields"
+    return found
 
 
 def _reader(columns: TopicColumns) -> Callable[[dict[str, Any]], dict[str, Any]]:

@@ -43,6 +43,12 @@ def reads_whole_rows(query: str) -> bool:
     return reads_rows_as_values(query) or any(one.get("class") == "STAR" for one in _nodes(syntax_tree(query)))
 
 
+def reads_by_position(query: str) -> bool:
+    """Returns whether a query may refer to columns as `#2`, or renames them by position, as in `orders AS o(a, b)`."""
+    nodes = _nodes(syntax_tree(query))
+    return any(one.get("class") == "POSITIONAL_REFERENCE" or one.get("column_name_alias") for one in nodes)
+
+
 def reads_rows_as_values(query: str) -> bool:
     """Returns whether a query may use a table's name as a value."""
     nodes = list(_nodes(syntax_tree(query)))

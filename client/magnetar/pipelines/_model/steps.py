@@ -104,7 +104,7 @@ class SqlStep:
         size: The windows, or None if the query has none. For sessions, it is the interval at which they can close.
         within_us: For each stream name, how long before and after a window the stream's rows are visible.
         histories: The tables of which the query sees all versions.
-        errors: What happens to a row for which a query without windows fails.
+        errors: What happens to a row that does not fit its columns, or for which a query without windows fails.
         is_running: Whether the query has no windows and keeps state, because it combines rows or reads only tables.
         is_changing: Whether the results of a running query are replaced and deleted by key.
         keys: The key columns of a running query's results, if the step or its sink names them.
@@ -112,7 +112,6 @@ class SqlStep:
         deletes_unmatched: The names of the streams that are changes of a table. A row without a result deletes its key.
         keeps_key: Whether a result has the key of its input message. `keeps_properties` is similar.
         assumes_events: The undeclared streams whose rows the query combines. A deletion in one of them stops the run.
-        is_strict: Whether a row that is valid under its topic's schema but does not fit its column stops the run.
     """
 
     name: str
@@ -132,7 +131,6 @@ class SqlStep:
     session: Session | None = None
     deletes_unmatched: tuple[str, ...] = ()
     assumes_events: tuple[str, ...] = ()
-    is_strict: bool = False
     keeps_key: bool = False
     keeps_properties: bool = False
 

@@ -326,7 +326,9 @@ class StepsOfRun:
         """Passes rows to a join that has waited, which are all its rows below these offsets. Raises StepFailed."""
         results: dict[str, list[StepResult]] = {}
         if rows:
-            self._query(topic, rows, results, without={one.name for one in self._pipeline.queries} - {step.name})
+            self._query(
+                topic, rows, results, {one.name for one in self._pipeline.queries} - {step.name}, is_deferred=True
+            )
         self._add(results)
         for shard, end in ends.items():
             pass_deferred(self._state, topic, shard, end, step.name)
@@ -374,12 +376,13 @@ class StepsOfRun:
         without: Collection[str],
         *,
         repeats: bool = False,
+        is_deferred: bool = False,
     ) -> None:
         assert self.queries is not None
         if topic in self.replaced and not (rows := self.replaced[topic].remaining(rows)):
             return
         again = {step.name for step in self._pipeline.queries if repeats and self._may_repeat(step, topic)}
-        found = self.queries.handle(topic, rows, again, without)
+        found = self.queries.handle(topic, rows, again, without, is_repeated=is_deferred)
         for target, some in found.results:
             results.setdefault(target, []).extend(some)
         if len(found.dead) > found.late:

@@ -9,6 +9,7 @@ import re
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import lru_cache
 from itertools import product
 from typing import NamedTuple
 
@@ -17,13 +18,13 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from magnetar.pipelines._model.binary_unions import with_tags
-from magnetar.pipelines._model.columns import INDEX, OWN, ROWS_MIN, TIME, TopicColumns, to_rows
+from magnetar.pipelines._model.columns import INDEX, OWN, ROWS_MIN, TIME, TopicColumns, misfits, to_rows, with_nulls
 from magnetar.pipelines._model.converters import fits, to_array
-from magnetar.pipelines._model.evolution.versions import document_fields, recast, replaces, types_for
+from magnetar.pipelines._model.evolution.versions import document_fields, replaces, types_for
 from magnetar.pipelines._model.functions import InputRow, StepFailed
 from magnetar.pipelines._model.inference import Inference
 from magnetar.pipelines._model.json_values import object_of
-from magnetar.pipelines._model.result_origins import reads_rows_as_values, reads_whole_rows
+from magnetar.pipelines._model.result_origins import reads_by_position, reads_rows_as_values, reads_whole_rows
 from magnetar.pipelines._model.row_group import RowGroup
 from magnetar.pipelines._model.sql.column_uses import needs_values, spells
 from magnetar.pipelines._model.sql.message_columns import with_message_columns
@@ -43,7 +44,9 @@ class Part(NamedTuple):
     Attributes:
         start: The position of the first row in the whole group. The row indexes in the INDEX column and in `unfit` are
             relative to this position.
-        unfit: The index and reason for each row that does not fit the columns.
+        table: The rows that some step can use.
+        unfit: The index and reason for each row that some step cannot use, because it does not fit the columns.
+        left_out: The indexes of those of them in `table` that each step must not get, by step name.
     """
 
     start: int
@@ -51,6 +54,12 @@ class Part(NamedTuple):
     columns: TopicColumns
     table: pa.Table
     unfit: list[tuple[int, str]]
+    left_out: Mapping[str, Sequence[int]] = {}
+
+    def for_step(self, step: SqlStep, table: pa.Table) -> pa.Table:
+        """Returns those rows of `table`, or of a part of it, that a step gets."""
+        indexes = self.left_out.get(step.name)
+        return table.filter(pc.invert(pc.is_in(table[INDEX], pa.array(indexes, pa.int64())))) if indexes else table
 
 
 class GrowingColumns:
@@ -80,10 +89,12 @@ class GrowingColumns:
         )
         """Whether the results of windows or running queries may show columns that no query names."""
         self._keeps_rows = isinstance(of, TableInput) or any(step.is_running or step.every_us for step in steps)
+        self._table = of if isinstance(of, TableInput) else None
+        self._users: dict[str, list[SqlStep]] = {of.time: [*steps]} if of.time else {}
         self._verdicts: dict[tuple[tuple[str, str], ...], bool] = {}
 
-    def parts(self, columns: TopicColumns, rows: RowGroup) -> Iterator[Part]:
-        """Converts the rows, starting with these columns. Raises StepFailed for a row that may not be skipped."""
+    def parts(self, columns: TopicColumns, rows: RowGroup, *, stops: bool = True) -> Iterator[Part]:
+        """Converts the rows, starting with these columns. With `stops`, raises StepFailed as `_part` does."""
         start, size = 0, len(rows)
         while start < len(rows):
             some = rows if size == len(rows) and not start else RowGroup(rows[start : start + size])
@@ -95,16 +106,14 @@ class GrowingColumns:
                 before = table.filter(pc.less(table[INDEX], index))
                 columns = columns.with_large(before)
                 if (wider := self._widened(columns, some[index])) != columns:
-                    self._check_unfit(columns, some, unfit[:at])
                     if index:
-                        yield Part(start, RowGroup(some[:index]), columns, before, unfit[:at])
+                        yield self._part(Part(start, RowGroup(some[:index]), columns, before, unfit[:at]), stops)
                     # Continue with a small part, because the next rows may change the columns again.
                     start, size, columns = start + index, ROWS_MIN, wider
                     break
             else:
-                self._check_unfit(columns, some, unfit)
                 columns = columns.with_large(table)
-                yield Part(start, some, columns, table, unfit)
+                yield self._part(Part(start, some, columns, table, unfit), stops)
                 start, size = start + len(some), 4 * size
 
     def with_decimals(self, columns: TopicColumns, sample: Sequence[InputRow], results: ResultColumns) -> TopicColumns:
@@ -135,44 +144,62 @@ class GrowingColumns:
         return False
 
     def _widened(self, columns: TopicColumns, row: InputRow) -> TopicColumns:
-        """Returns the columns that the row needs. A row that still would not fit changes nothing."""
+        """Returns the columns that the row needs. A row that no step could use even then changes nothing."""
         wider = columns.widened([row], Inference(columns.large, columns.units, self._may_be_json))
         wider = wider if self._keeps_rows else _retyped(wider, row)
         if wider == columns or len(wider.types) > COLUMNS_MAX:
             return columns
         wider = self.accepted(columns, wider)
-        return columns if to_rows(wider, [row])[1] else wider
+        users = {step.name for name in misfits(wider, row) for step in self._users_of(name)}
+        return columns if len(users) == len(self._steps) else wider
 
-    def _check_unfit(self, columns: TopicColumns, rows: RowGroup, unfit: Sequence[tuple[int, str]]) -> None:
-        """Raises StepFailed for a row that is valid under the topic's schema and must not become a dead letter.
+    def _part(self, part: Part, stops: bool) -> Part:
+        """Gives the rows that do not fit to the steps that use none of the fields at fault.
 
-        That applies to a strict step, to a mirrored table, and to a column that cannot follow its schema to another
-        type, where all later rows would be skipped too. Declaring a type allows dead letters, except for a mirrored
-        table, whose copy would be left with an outdated row.
+        Raises:
+            StepFailed: Another step would lose a new row, and does not allow dead letters.
         """
-        stopping = [step for step in self._steps if step.errors == "stop"] if columns.schema.types else []
-        for index, _ in unfit if stopping else ():
-            if not (row := rows[index]).is_new or not _is_valid_row(columns, row):
-                continue
-            has_windows_only = all(step.every_us for step in stopping)  # They cannot set `errors`.
+        if not part.unfit:
+            return part
+        columns, kept, unfit, left_out = part.columns, list[int](), list[tuple[int, str]](), dict[str, list[int]]()
+        for index, reason in part.unfit:
+            row = part.rows[index]
+            # A field that only needs a wider column is no reason to declare one, so the others are named first.
+            fields = misfits(columns, row)
             wider = columns.widened([row], Inference(columns.large, columns.units, self._may_be_json))
-            for name, reason in (_misfits(wider, row) or _misfits(columns, row)).items():
-                if name in columns.fixed and (has_windows_only or not columns.is_mirrored):
-                    continue
-                must_stop = columns.is_mirrored or _lags_behind_schema(columns, name)
-                if not must_stop and not any(step.is_strict for step in stopping):
-                    continue
-                type = (
-                    "JSON"
-                    if pa.types.is_nested(arrow_type(wider.types[name])) or not columns.is_mirrored
-                    else "VARCHAR"
-                )
-                remedies = [f"declare a type that holds all values, such as columns={json.dumps({name: type})}"]
-                if not must_stop:
-                    remedies.append("leave out strict=True to skip such rows")
-                elif not has_windows_only:
-                    remedies.append('skip such rows with errors="dead-letter"')
-                raise StepFailed(f"{reason}; {', or '.join(remedies)} ({row.described})", _row=row)
+            used = [name for name in {**misfits(wider, row), **fields} if name in fields and self._users_of(name)]
+            users = {step.name: step for name in used for step in self._users_of(name)}
+            if users and self._table is not None:  # All steps share the rows of a table.
+                users = {step.name: step for step in self._steps}
+            if stops and row.is_new and any(step.errors == "stop" for step in users.values()):
+                raise StepFailed(f"{fields[used[0]]}; {_remedy(wider, used[0])} ({row.described})", _row=row)
+            if users or not fields:
+                unfit.append((index, fields[used[0]] if used else reason))
+            if fields and len(users) < len(self._steps):
+                kept.append(index)
+                for name in users:
+                    left_out.setdefault(name, []).append(index)
+        if not kept:
+            return part._replace(unfit=unfit)
+        table = pa.concat_tables([part.table.replace_schema_metadata(), with_nulls(columns, part.rows, kept)])
+        table = table.take(pc.sort_indices(table[INDEX]))
+        return Part(part.start, part.rows, columns.with_large(table), table, unfit, left_out)
+
+    def _users_of(self, name: str) -> Sequence[SqlStep]:
+        """Returns the steps whose results may depend on a column. In case of doubt, a step counts."""
+        if name not in self._users:
+            is_key = self._table is not None and (self._table.key or "").lower() == name.lower()
+            users = [step for step in self._steps if is_key or _may_use(step, name)]
+            if len(self._users) > 2 * COLUMNS_MAX:
+                return users
+            self._users[name] = users
+        return self._users[name]
+
+    def with_unused(self, columns: TopicColumns) -> TopicColumns:
+        """Marks the columns of a table that no step uses."""
+        if self._table is None:
+            return columns
+        return replace(columns, unused=frozenset(name for name in columns.types if not self._users_of(name)))
 
     def followed(self, columns: TopicColumns, schema: TopicSchema, *, has_rows: bool) -> TopicColumns:
         """Returns the columns for a new version of the schema. Raises StepFailed if a query cannot follow it.
@@ -253,7 +280,7 @@ class GrowingColumns:
         return not (self._needs_types or self._is_read_by_windows or self._is_named(re.split(r"[.\[]", path)[0]))
 
     def _is_named(self, name: str) -> bool:
-        return "columns(" in self._text or bool(re.search(rf"(?<!\w){re.escape(name.lower())}(?!\w)", self._text))
+        return _names(self._text, name)
 
     def accepted(self, columns: TopicColumns, wider: TopicColumns) -> TopicColumns:
         """Returns the wider columns without the changes that would make a query invalid.
@@ -296,21 +323,29 @@ def _is_valid_row(columns: TopicColumns, row: InputRow) -> bool:
     return row.value is not None and (accepts is None or accepts(row.value))
 
 
-def _lags_behind_schema(columns: TopicColumns, name: str) -> bool:
-    """Returns whether the schema has given a column a type that cannot be merged with the one that queries see."""
-    return replaces(arrow_type(columns.types[name]), columns.schema.types[name])
+def _remedy(columns: TopicColumns, name: str) -> str:
+    skip = 'skip such rows with errors="dead-letter"'
+    if (type := columns.types.get(name, "JSON")) == "JSON":
+        return f"or {skip}"
+    wide = "VARCHAR" if columns.is_mirrored and not pa.types.is_nested(arrow_type(type)) else "JSON"
+    return f"declare a type that holds all values, such as columns={json.dumps({name: wide})}, or {skip}"
 
 
-def _misfits(columns: TopicColumns, row: InputRow) -> dict[str, str]:
-    """Returns the reason for each value of a valid row that does not fit a column of the schema."""
-    found = {}
-    for name, value in columns.fields(object_of(row.payload)).items():
-        if name in columns.types and (name in columns.schema.types or columns.is_mirrored):
-            type = arrow_type(columns.types[name])
-            given = recast(type, value) if columns.is_mirrored else value
-            for _, reason in to_array(type, [given], name, columns.rules(name))[1]:
-                found[name] = reason
-    return found
+def _names(text: str, name: str) -> bool:
+    """Returns whether the lowercase text of a query may name a column."""
+    spelled = re.escape(name.lower().replace('"', '""'))
+    return "columns(" in text or bool(re.search(rf"(?<!\w){spelled}(?!\w)", text))
+
+
+def _may_use(step: SqlStep, name: str) -> bool:
+    text = " ".join([step.query, *(step.session.per if step.session else ())]).lower()
+    return _names(text, name) or _reads_unnamed(step.query)
+
+
+@lru_cache(VERDICTS_MAX)
+def _reads_unnamed(query: str) -> bool:
+    """Returns whether a query may read columns as part of whole rows, by their positions, or in a natural join."""
+    return reads_whole_rows(query) or reads_by_position(query) or "natural" in query.lower()
 
 
 def _retyped(columns: TopicColumns, row: InputRow) -> TopicColumns:
@@ -318,7 +353,7 @@ def _retyped(columns: TopicColumns, row: InputRow) -> TopicColumns:
     if not _is_valid_row(columns, row):
         return columns
     values, types = columns.fields(object_of(row.payload)), dict(columns.types)
-    for name in (_misfits(columns, row).keys() & columns.schema.types.keys()) - columns.fixed:
+    for name in (misfits(columns, row).keys() & columns.schema.types.keys()) - columns.fixed:
         fitting = (one for one in types_for(columns.schema.types[name]) if fits(one, values[name], name))
         types[name] = next(map(type_name, fitting), types[name])
     return replace(columns, types=types)

@@ -245,12 +245,8 @@ class Queries:
         self._growing[topic].check_renamed(found, full)
         found = self._growing[topic].with_decimals(found, full, self._results)
         found = replace(found, guarded=self._guarded_fields(topic, {**self._columns, topic: found}))
-        try:
-            unfit = [one for part in self._growing[topic].parts(found, RowGroup(full)) for one in part.unfit]
-        except StepFailed:
-            if not found.is_mirrored and topic not in self._tables:
-                raise
-            unfit = []  # The run stops when it reaches that row, unless a newer row has replaced it.
+        parts = self._growing[topic].parts(found, RowGroup(full), stops=False)
+        unfit = [one for part in parts for one in part.unfit]
         if found.fixed or not found.is_mirrored:  # The first rows of a mirrored table may precede a migration.
             check_sample(topic, len(full), unfit)
         if isinstance(of, TableInput) and of.key is None:
@@ -270,13 +266,20 @@ class Queries:
                 one.use(self._columns)
 
     def handle(
-        self, topic: str, rows: Sequence[InputRow], again: Collection[str] = (), without: Collection[str] = ()
+        self,
+        topic: str,
+        rows: Sequence[InputRow],
+        again: Collection[str] = (),
+        without: Collection[str] = (),
+        *,
+        is_repeated: bool = False,
     ) -> QueryResults:
         """Returns the results of these rows, in order. Raises StepFailed, which leaves the state partly changed.
 
         Args:
             again: The row-by-row steps that also handle the rows which are not new.
             without: The steps that do not get these rows of a stream.
+            is_repeated: Whether other steps have had the rows, so that those which do not fit are dead letters already.
         """
         if topic not in self._columns and not self.learn(topic, rows[:SAMPLE_ROWS]):
             return QueryResults([], [])
@@ -298,7 +301,7 @@ class Queries:
             reasons = (
                 self._change(topic, part, results) if is_table else self._add(topic, part, results, again, without)
             )
-            reasons |= dict(part.unfit)
+            reasons |= {} if is_repeated else dict(part.unfit)
             dead += [(places[part.start + at], why) for at, why in sorted(reasons.items()) if part.rows.is_new[at]]
         targets = {step.name: step.target for step in self._queries}
         late = sum(reason == LATE for _, reason in dead)
@@ -436,11 +439,11 @@ class Queries:
             if joined.topic in self._columns and self._columns[joined.topic].is_mirrored:
                 self._tables[joined.topic].check_complete()
         deletions: list[int] = []
-        if len(table) + len(part.unfit) < len(rows):
+        if len(table) < len(rows):
             deletions = [at for at, payload in enumerate(rows.payloads) if payload in DELETIONS]
             self._check_events(topic, (rows[at] for at in deletions))
         windows = [one for one in self.windows if one.step.name not in without]
-        dead = {index: reason for step in windows for index, reason in step.add(topic, table, rows)}
+        dead = dict(found for one in windows for found in one.add(topic, part.for_step(one.step, table), rows))
         queries = [query for query in self._steps if topic in query.streams and query.step.name not in without]
         running = [one for one in self._running if topic in one.step.topics and one.step.name not in without]
         if not queries and not running:
@@ -451,10 +454,11 @@ class Queries:
             deletions = [at for at in deletions if rows.is_new[at]]
         self._load_tables()
         for one in running:
-            results[one.step.name] += one.add(topic, table, rows, dead)
+            results[one.step.name] += one.add(topic, part.for_step(one.step, table), rows, dead)
         for query in queries:
             numbers = self._numbers_of(query.step, topic)
             own, deleted = with_old if query.step.name in again else (table, deletions)
+            own = part.for_step(query.step, own)
             results.setdefault(query.step.name, []).extend(query.run(name, own, rows, numbers, deleted, dead))
         self._connection.register(name, table.slice(0, 0).drop_columns([TIME]))
         return dead
@@ -492,6 +496,7 @@ class Queries:
 
     def _use(self, topic: str, columns: TopicColumns) -> None:
         """Makes the topic visible to queries with these columns, and stores them."""
+        columns = self._growing[topic].with_unused(columns)
         known, self._columns[topic] = self._columns.get(topic), columns
         if known == columns:
             return

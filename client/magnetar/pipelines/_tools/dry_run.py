@@ -83,7 +83,7 @@ class DryRun:
 
     def _query(self, topic: str, rows: Sequence[InputRow], without: Collection[str]) -> list[tuple[str, StepResult]]:
         assert self._queries is not None
-        outcome = self._queries.handle(topic, rows, without=without)
+        outcome = self._queries.handle(topic, rows, without=without, is_repeated=without is not self._deferred)
         found = [(target, result) for target, results in outcome.results for result in results]
         return found + [(self._pipeline.dead_letters_of(topic), _letter(rows[index])) for index, _ in outcome.dead]
 
