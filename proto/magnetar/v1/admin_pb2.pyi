@@ -19,6 +19,16 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
+class OffsetCause(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    OFFSET_CAUSE_UNSPECIFIED: _ClassVar[OffsetCause]
+    OFFSET_CAUSE_STORED: _ClassVar[OffsetCause]
+    OFFSET_CAUSE_ABORTED: _ClassVar[OffsetCause]
+    OFFSET_CAUSE_COMPACTED: _ClassVar[OffsetCause]
+    OFFSET_CAUSE_REPUBLISHED: _ClassVar[OffsetCause]
+    OFFSET_CAUSE_TRIMMED: _ClassVar[OffsetCause]
+    OFFSET_CAUSE_LOST: _ClassVar[OffsetCause]
+
 class DeliveryState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
     DELIVERY_STATE_UNSPECIFIED: _ClassVar[DeliveryState]
@@ -32,6 +42,13 @@ class BrokerState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     BROKER_STATE_SERVING: _ClassVar[BrokerState]
     BROKER_STATE_DRAINING: _ClassVar[BrokerState]
     BROKER_STATE_LEAVING: _ClassVar[BrokerState]
+OFFSET_CAUSE_UNSPECIFIED: OffsetCause
+OFFSET_CAUSE_STORED: OffsetCause
+OFFSET_CAUSE_ABORTED: OffsetCause
+OFFSET_CAUSE_COMPACTED: OffsetCause
+OFFSET_CAUSE_REPUBLISHED: OffsetCause
+OFFSET_CAUSE_TRIMMED: OffsetCause
+OFFSET_CAUSE_LOST: OffsetCause
 DELIVERY_STATE_UNSPECIFIED: DeliveryState
 DELIVERY_STATE_WAITING: DeliveryState
 DELIVERY_STATE_PENDING: DeliveryState
@@ -373,24 +390,45 @@ class SubscriptionSummary(_message.Message):
     def __init__(self, subscription: _Optional[str] = ..., type: _Optional[_Union[_metadata_pb2.SubscriptionType, str]] = ..., backlog_messages: _Optional[int] = ..., consumers: _Optional[int] = ..., uncounted_shards: _Optional[int] = ..., where: _Optional[_Iterable[_Union[_metadata_pb2.FilterCondition, _Mapping]]] = ..., controls: _Optional[_Union[_metadata_pb2.DeliveryControls, _Mapping]] = ...) -> None: ...
 
 class DescribeSubscriptionRequest(_message.Message):
-    __slots__ = ("topic", "subscription", "open_only", "aborted_in")
+    __slots__ = ("topic", "subscription", "open_only", "aborted_in", "gaps")
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     SUBSCRIPTION_FIELD_NUMBER: _ClassVar[int]
     OPEN_ONLY_FIELD_NUMBER: _ClassVar[int]
     ABORTED_IN_FIELD_NUMBER: _ClassVar[int]
+    GAPS_FIELD_NUMBER: _ClassVar[int]
     topic: str
     subscription: str
     open_only: bool
     aborted_in: OffsetRange
-    def __init__(self, topic: _Optional[str] = ..., subscription: _Optional[str] = ..., open_only: bool = ..., aborted_in: _Optional[_Union[OffsetRange, _Mapping]] = ...) -> None: ...
+    gaps: _containers.RepeatedCompositeFieldContainer[_common_pb2.Range]
+    def __init__(self, topic: _Optional[str] = ..., subscription: _Optional[str] = ..., open_only: bool = ..., aborted_in: _Optional[_Union[OffsetRange, _Mapping]] = ..., gaps: _Optional[_Iterable[_Union[_common_pb2.Range, _Mapping]]] = ...) -> None: ...
 
 class DescribeSubscriptionResponse(_message.Message):
-    __slots__ = ("subscription", "aborted")
+    __slots__ = ("subscription", "aborted", "offset_causes")
     SUBSCRIPTION_FIELD_NUMBER: _ClassVar[int]
     ABORTED_FIELD_NUMBER: _ClassVar[int]
+    OFFSET_CAUSES_FIELD_NUMBER: _ClassVar[int]
     subscription: SubscriptionDescription
     aborted: AbortedRanges
-    def __init__(self, subscription: _Optional[_Union[SubscriptionDescription, _Mapping]] = ..., aborted: _Optional[_Union[AbortedRanges, _Mapping]] = ...) -> None: ...
+    offset_causes: OffsetCauses
+    def __init__(self, subscription: _Optional[_Union[SubscriptionDescription, _Mapping]] = ..., aborted: _Optional[_Union[AbortedRanges, _Mapping]] = ..., offset_causes: _Optional[_Union[OffsetCauses, _Mapping]] = ...) -> None: ...
+
+class OffsetCauses(_message.Message):
+    __slots__ = ("ranges", "explained_to")
+    class Offsets(_message.Message):
+        __slots__ = ("start", "end", "cause")
+        START_FIELD_NUMBER: _ClassVar[int]
+        END_FIELD_NUMBER: _ClassVar[int]
+        CAUSE_FIELD_NUMBER: _ClassVar[int]
+        start: int
+        end: int
+        cause: OffsetCause
+        def __init__(self, start: _Optional[int] = ..., end: _Optional[int] = ..., cause: _Optional[_Union[OffsetCause, str]] = ...) -> None: ...
+    RANGES_FIELD_NUMBER: _ClassVar[int]
+    EXPLAINED_TO_FIELD_NUMBER: _ClassVar[int]
+    ranges: _containers.RepeatedCompositeFieldContainer[OffsetCauses.Offsets]
+    explained_to: int
+    def __init__(self, ranges: _Optional[_Iterable[_Union[OffsetCauses.Offsets, _Mapping]]] = ..., explained_to: _Optional[int] = ...) -> None: ...
 
 class AbortedRanges(_message.Message):
     __slots__ = ("ranges", "has_more")
@@ -966,7 +1004,7 @@ class RecommendedCommand(_message.Message):
     def __init__(self, arguments: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class DescribeShardRequest(_message.Message):
-    __slots__ = ("topic", "shard_id", "segments", "subscriptions", "ages", "causes", "positions", "open_only", "traffic", "last_batch", "batch_at", "aborted_in")
+    __slots__ = ("topic", "shard_id", "segments", "subscriptions", "ages", "causes", "positions", "open_only", "traffic", "last_batch", "batch_at", "aborted_in", "gaps")
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     SHARD_ID_FIELD_NUMBER: _ClassVar[int]
     SEGMENTS_FIELD_NUMBER: _ClassVar[int]
@@ -979,6 +1017,7 @@ class DescribeShardRequest(_message.Message):
     LAST_BATCH_FIELD_NUMBER: _ClassVar[int]
     BATCH_AT_FIELD_NUMBER: _ClassVar[int]
     ABORTED_IN_FIELD_NUMBER: _ClassVar[int]
+    GAPS_FIELD_NUMBER: _ClassVar[int]
     topic: str
     shard_id: int
     segments: bool
@@ -991,10 +1030,11 @@ class DescribeShardRequest(_message.Message):
     last_batch: bool
     batch_at: int
     aborted_in: _common_pb2.Range
-    def __init__(self, topic: _Optional[str] = ..., shard_id: _Optional[int] = ..., segments: bool = ..., subscriptions: _Optional[_Iterable[str]] = ..., ages: bool = ..., causes: bool = ..., positions: _Optional[_Iterable[int]] = ..., open_only: bool = ..., traffic: bool = ..., last_batch: bool = ..., batch_at: _Optional[int] = ..., aborted_in: _Optional[_Union[_common_pb2.Range, _Mapping]] = ...) -> None: ...
+    gaps: _containers.RepeatedCompositeFieldContainer[_common_pb2.Range]
+    def __init__(self, topic: _Optional[str] = ..., shard_id: _Optional[int] = ..., segments: bool = ..., subscriptions: _Optional[_Iterable[str]] = ..., ages: bool = ..., causes: bool = ..., positions: _Optional[_Iterable[int]] = ..., open_only: bool = ..., traffic: bool = ..., last_batch: bool = ..., batch_at: _Optional[int] = ..., aborted_in: _Optional[_Union[_common_pb2.Range, _Mapping]] = ..., gaps: _Optional[_Iterable[_Union[_common_pb2.Range, _Mapping]]] = ...) -> None: ...
 
 class DescribeShardResponse(_message.Message):
-    __slots__ = ("shard", "subscriptions", "causes", "positions", "ages_s", "idle", "traffic", "last_batch", "batch_at", "aborted")
+    __slots__ = ("shard", "subscriptions", "causes", "positions", "ages_s", "idle", "traffic", "last_batch", "batch_at", "aborted", "offset_causes")
     SHARD_FIELD_NUMBER: _ClassVar[int]
     SUBSCRIPTIONS_FIELD_NUMBER: _ClassVar[int]
     CAUSES_FIELD_NUMBER: _ClassVar[int]
@@ -1005,6 +1045,7 @@ class DescribeShardResponse(_message.Message):
     LAST_BATCH_FIELD_NUMBER: _ClassVar[int]
     BATCH_AT_FIELD_NUMBER: _ClassVar[int]
     ABORTED_FIELD_NUMBER: _ClassVar[int]
+    OFFSET_CAUSES_FIELD_NUMBER: _ClassVar[int]
     shard: ShardDescription
     subscriptions: _containers.RepeatedCompositeFieldContainer[SubscriptionDescription]
     causes: _containers.RepeatedCompositeFieldContainer[Cause]
@@ -1015,7 +1056,8 @@ class DescribeShardResponse(_message.Message):
     last_batch: PeekedBatch
     batch_at: PeekedBatch
     aborted: AbortedRanges
-    def __init__(self, shard: _Optional[_Union[ShardDescription, _Mapping]] = ..., subscriptions: _Optional[_Iterable[_Union[SubscriptionDescription, _Mapping]]] = ..., causes: _Optional[_Iterable[_Union[Cause, _Mapping]]] = ..., positions: _Optional[_Iterable[_Union[CursorDescription, _Mapping]]] = ..., ages_s: _Optional[_Iterable[float]] = ..., idle: bool = ..., traffic: _Optional[_Union[ShardTraffic, _Mapping]] = ..., last_batch: _Optional[_Union[PeekedBatch, _Mapping]] = ..., batch_at: _Optional[_Union[PeekedBatch, _Mapping]] = ..., aborted: _Optional[_Union[AbortedRanges, _Mapping]] = ...) -> None: ...
+    offset_causes: OffsetCauses
+    def __init__(self, shard: _Optional[_Union[ShardDescription, _Mapping]] = ..., subscriptions: _Optional[_Iterable[_Union[SubscriptionDescription, _Mapping]]] = ..., causes: _Optional[_Iterable[_Union[Cause, _Mapping]]] = ..., positions: _Optional[_Iterable[_Union[CursorDescription, _Mapping]]] = ..., ages_s: _Optional[_Iterable[float]] = ..., idle: bool = ..., traffic: _Optional[_Union[ShardTraffic, _Mapping]] = ..., last_batch: _Optional[_Union[PeekedBatch, _Mapping]] = ..., batch_at: _Optional[_Union[PeekedBatch, _Mapping]] = ..., aborted: _Optional[_Union[AbortedRanges, _Mapping]] = ..., offset_causes: _Optional[_Union[OffsetCauses, _Mapping]] = ...) -> None: ...
 
 class ShardTraffic(_message.Message):
     __slots__ = ("published", "producers", "subscriptions", "created_us", "lost_ends", "producer_details")

@@ -25,14 +25,18 @@ from magnetar.client.message_id import MessageId
 from magnetar.client.positions import Position
 from magnetar.v1.access_pb2 import WhoAmIRequest, WhoAmIResponse
 from magnetar.v1.admin_pb2 import (
+    OFFSET_CAUSE_ABORTED,
+    OFFSET_CAUSE_STORED,
     DescribeSubscriptionRequest,
     DescribeSubscriptionResponse,
+    OffsetCause,
     OffsetRange,
     PeekSubscriptionRequest,
     PeekSubscriptionResponse,
     SkipMessagesRequest,
     SkipMessagesResponse,
 )
+from magnetar.v1.common_pb2 import Range
 
 __all__ = [
     "FILE_BYTES_MAX",
@@ -54,12 +58,15 @@ __all__ = [
     "first_unacknowledged",
     "is_compacted",
     "location_of",
+    "offset_causes",
     "report_open_server",
     "skip_messages",
     "skip_ranges",
     "unacknowledged",
     "undo_point_if_known",
 ]
+
+GAPS_MAX = 1_000
 
 
 async def create_on_first_use(client: Client, topic: str) -> None:
@@ -139,6 +146,31 @@ async def aborted_ranges(
         found += (range(one.start, one.end) for one in page.aborted.ranges)
         first = found[-1].stop if page.aborted.has_more and not only_first else offsets.stop
     return found
+
+
+async def offset_causes(
+    client: Client, topic: str, subscription: str, shard: int, gaps: Sequence[range], *, counts_stored: bool = False
+) -> list[tuple[range, OffsetCause]]:
+    """Returns the causes of these ascending ranges of offsets, as far as the shard's owner knows them.
+
+    Args:
+        counts_stored: Whether the owner keeps reading after it has found stored messages. Otherwise only the aborted
+            ones among the later offsets are returned, as they are by a broker of release 0.6.0.
+    """
+    found, gaps = list[tuple[range, OffsetCause]](), [gap for gap in gaps if gap]
+    while gaps and (counts_stored or all(cause != OFFSET_CAUSE_STORED for _, cause in found)):
+        some = [Range(start=gap.start, end=gap.stop) for gap in gaps[:GAPS_MAX]]
+        among = OffsetRange(shard_id=shard, first_offset=some[0].start, end_offset=some[-1].end)
+        request = DescribeSubscriptionRequest(
+            topic=full_topic(topic), subscription=subscription, aborted_in=among, gaps=some
+        )
+        page = await client.admin.subscriptions._ask("DescribeSubscription", request, DescribeSubscriptionResponse)
+        if (end := page.offset_causes.explained_to) <= gaps[0].start:
+            break
+        found += ((range(one.start, one.end), one.cause) for one in page.offset_causes.ranges)
+        gaps = [range(max(gap.start, end), gap.stop) for gap in gaps if gap.stop > end]
+    rest = await aborted_ranges(client, topic, subscription, shard, range(gaps[0].start, gaps[-1].stop)) if gaps else []
+    return found + [(one, OFFSET_CAUSE_ABORTED) for one in rest]
 
 
 async def first_unacknowledged(

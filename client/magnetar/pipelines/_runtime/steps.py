@@ -66,8 +66,7 @@ class StepsOfRun:
     Attributes:
         queries: The SQL steps, or None if the pipeline has only functions.
         compacted: The compacted topics. A gap in their offsets does not mean that rows are missing.
-        aborted: For each shard, the aborted offsets in the gaps among the messages that are being processed.
-        merged_to: For the shards among which a restore has divided messages, the end of the gaps that this has left.
+        without_rows: For each shard, the offsets that are no loss in the gaps among the messages being processed.
         partitioned: The topics that have partitions.
         replaced: The rows that the queries skip, by topic.
     """
@@ -77,8 +76,7 @@ class StepsOfRun:
     ) -> None:
         self.queries: Queries | None = None
         self.compacted: Collection[str] = ()
-        self.aborted: Mapping[tuple[str, int], Sequence[range]] = {}
-        self.merged_to: dict[tuple[str, int], int] = {}
+        self.without_rows: Mapping[tuple[str, int], Sequence[range]] = {}
         self.partitioned: set[str] = set()
         self.replaced: Mapping[str, ReplacedRows] = {}
         self._pipeline, self._state, self._columns = pipeline, state, columns
@@ -155,8 +153,7 @@ class StepsOfRun:
 
     def is_sparse(self, topic: str, shard: int) -> bool:
         """Returns whether a gap in the next offsets of a shard need not mean that rows are missing."""
-        end = max(self.progress(topic, shard).sparse_to, self.merged_to.get((topic, shard), 0))
-        return topic in self.compacted or self.next_in(topic, shard) < end
+        return topic in self.compacted or self.next_in(topic, shard) < self.progress(topic, shard).sparse_to
 
     def received_to(self, topic: str, shard: int) -> int | None:
         """Returns the offset after the last message that this instance has received from a shard, if there is one."""
@@ -356,8 +353,8 @@ class StepsOfRun:
         if new := len(offsets) - old:
             following = self.next_in(topic, shard) or self._firsts.setdefault((topic, shard), offsets[old])
             if (absent := offsets[-1] + 1 - following - new) and not self.is_sparse(topic, shard):
-                aborted = count_within(self.aborted.get((topic, shard), ()), range(following, offsets[-1]))
-                self._count(MISSING_ROWS, absent - aborted)
+                harmless = count_within(self.without_rows.get((topic, shard), ()), range(following, offsets[-1]))
+                self._count(MISSING_ROWS, absent - harmless)
             self._next[topic, shard] = offsets[-1] + 1
             self._moved.add((topic, shard))
             self._counts[ROWS] += new

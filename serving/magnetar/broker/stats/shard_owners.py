@@ -23,6 +23,7 @@ from magnetar.broker.stats.describe import (
     oldest_age_s,
 )
 from magnetar.broker.stats.idle_description import describe_idle
+from magnetar.broker.stats.offset_causes import explain_offsets
 from magnetar.broker.stats.traffic import batch_at, describe_traffic, last_batch
 from magnetar.catalog.drained_records import AncestorState
 from magnetar.catalog.errors import RETRY_AFTER_MS, checked_name, not_owner, rpc_error_of, topic_name, topic_of_shard
@@ -161,6 +162,8 @@ class ShardOwners:
             response.batch_at.CopyFrom(await batch_at(shard, request.batch_at))
         if request.HasField("aborted_in"):
             response.aborted.CopyFrom(describe_aborted(shard.log, request.aborted_in))
+            if request.gaps:
+                response.offset_causes.CopyFrom(await explain_offsets(shard.log, request.gaps, response.aborted))
         return response
 
     def why_blocked(self, metadata: ShardMetadata) -> str:

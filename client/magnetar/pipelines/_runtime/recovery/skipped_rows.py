@@ -1,38 +1,31 @@
 """Notices rows that the pipeline's subscription has passed without it, because of a seek, a skip, a TTL or a quota.
 
 All of these raise the subscription's floor. The pipeline acknowledges only rows that it no longer needs, so a floor
-beyond such a row shows a loss. In a compacted topic, the floor also passes superseded messages. There, a loss shows in
-the messages that the topic still stores below the floor.
+beyond such a row shows a loss, unless the broker says that the offsets had no rows (see `gaps.py`).
 
 The pipeline counts the rows, continues without them, and remembers their offsets. If the subscription is moved back, it
 processes them and no others (see `_state/progress.py`).
 
-The subscription also passes the dead letters that were republished for another subscription. They repeat earlier rows,
-so they are no loss. Neither are the messages of aborted transactions, which the broker names on request. It forgets
-them when the topic deletes them, so the positions move past them without waiting for a later row. A gap of unknown
-cause counts as a loss.
+The broker forgets aborted transactions when the topic deletes their messages, so the positions move past them without
+waiting for a later row.
 """
 
-from bisect import bisect_right
-from collections import Counter
-from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
-from contextlib import aclosing, suppress
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
+from itertools import pairwise
 from typing import NamedTuple
 
 from magnetar.client import (
-    LATEST,
     Client,
-    InvalidArgument,
     Message,
     NotAuthorized,
     OperationRefused,
     SubscriptionNotFound,
-    TopicDescription,
     TopicNotFound,
 )
-from magnetar.client._tooling.admin import aborted_ranges, describe_former_shards
-from magnetar.client._tooling.consumers import is_republished
+from magnetar.client._tooling.admin import aborted_ranges, offset_causes
+from magnetar.pipelines._runtime.recovery.gaps import Causes, missing_in, without_rows
 from magnetar.pipelines._runtime.recovery.repairs import (
     InputChanged,
     advice_on_windows,
@@ -71,7 +64,7 @@ class Skipped(NamedTuple):
     Attributes:
         unread: The first offset that it has not processed.
         floor: The offset at which the subscription continues.
-        rows: Their number, which is 0 if the offsets hold only republished dead letters and aborted messages.
+        rows: Their number, which is 0 if the offsets had no rows.
         remedy: What the operator can do.
     """
 
@@ -95,8 +88,6 @@ class SkippedRows:
         """The last floor of each shard that `check_floors` has examined."""
         self._passed_over: dict[tuple[str, int], range] = {}
         """The aborted offsets that follow the last received message of each shard, as far as they were passed."""
-        self._looked_up: set[str] = set()
-        """The topics for which the steps know the gaps of a restore."""
 
     async def check_start(self) -> None:
         """Compares the positions with the subscriptions. Call it before the steps have received a row."""
@@ -138,7 +129,7 @@ class SkippedRows:
             passed = self._passed_over.get((topic, shard))
             if passed is not None and passed.start == received and passed.stop >= end:
                 continue
-            for aborted in await self._aborted(topic, shard, range(first, end), only_first=True):
+            for aborted in await self._first_aborted(topic, shard, range(first, end)):
                 if unread in aborted:
                     self.accept([Skipped(topic, shard, unread, aborted.stop, 0, "")])
                 if aborted.start <= unread:
@@ -153,7 +144,7 @@ class SkippedRows:
             InputChanged: The subscription delivers rows that the pipeline has missed.
         """
         gaps: Gaps = {}
-        following, at = dict[tuple[str, int], int](), 0
+        following, absent, at = dict[tuple[str, int], int](), dict[tuple[str, int], list[range]](), 0
         for some in by_batch(messages):
             place, offsets = (some[0].topic, some[0].batch.shard), some[0].batch.offsets
             first, unread = offsets[some[0].index], following.get(place) or self._unread(*place)
@@ -163,21 +154,24 @@ class SkippedRows:
             if first > unread:
                 gaps.setdefault(place, []).append((at, unread, first))
             following[place] = max(unread, offsets[some[-1].index] + 1)
-            if following[place] - unread > len(some):
-                await self._look_up_gaps(place[0])
+            if following[place] - unread > len(some) and not self._steps.is_sparse(*place):
+                edges = pairwise([unread - 1, *(one for one in offsets[some[0].index :][: len(some)] if one >= unread)])
+                absent.setdefault(place, []).extend(range(low + 1, high) for low, high in edges if high > low + 1)
             at += len(some)
-        gaps = await self._without_aborted(gaps)
-        floors = {topic: await self._floors(topic) for topic in {topic for topic, _ in gaps}}
-        found: dict[int, Skipped | None] = {}
-        for (topic, shard), all_gaps in gaps.items():
-            floor = floors[topic].get(shard, 0)
-            ranges = [range(unread, end) for _, unread, end in all_gaps]
-            copies = await self._republished(topic, shard, ranges, self._steps.aborted[topic, shard])
-            found |= {at: copies[unread] for at, unread, _ in all_gaps if unread in copies}
-            passed = [one for one in all_gaps if one[1] < floor and one[1] not in copies]
-            for at, unread, end in passed[-1 if self._steps.is_sparse(topic, shard) else -MISSED_MAX :]:
-                found[at] = await self._examine(topic, shard, unread, unread, min(end, floor))
-        return {at: found[at] for at in sorted(found) if found[at] is not None}  # type: ignore[misc]
+        self._steps.without_rows = harmless = {
+            place: without_rows(await self._causes(*place, some)) for place, some in absent.items()
+        }
+        found: dict[int, Skipped] = {}
+        for place, some_gaps in gaps.items():
+            open_gaps = [
+                one for one in some_gaps if count_within(harmless.get(place, ()), range(*one[1:])) < one[2] - one[1]
+            ]
+            floor = (await self._floors(place[0])).get(place[1], 0) if open_gaps else 0
+            passed = [one for one in open_gaps if one[1] < floor]
+            for at, unread, end in passed[-1 if self._steps.is_sparse(*place) else -MISSED_MAX :]:
+                if (skipped := await self._examine(*place, unread, unread, min(end, floor))) is not None:
+                    found[at] = skipped
+        return found
 
     def accept(self, losses: Sequence[Skipped], *, refills_windows: bool = False) -> None:
         """Continues after these rows, and reports them. The steps must have processed all earlier rows."""
@@ -206,41 +200,19 @@ class SkippedRows:
         for remedy in dict.fromkeys(one.remedy for one in losses if one.rows):
             self._report(remedy)
 
-    async def _aborted(self, topic: str, shard: int, offsets: range, *, only_first: bool = False) -> list[range]:
+    async def _causes(self, topic: str, shard: int, gaps: Sequence[range], *, counts_stored: bool = False) -> Causes:
+        with suppress(SubscriptionNotFound, TopicNotFound):
+            return await offset_causes(
+                self._client, topic, self._subscription, shard, gaps, counts_stored=counts_stored
+            )
+        return []
+
+    async def _first_aborted(self, topic: str, shard: int, offsets: range) -> list[range]:
         """Does not ask about a compacted topic, in which no gap counts as a loss by itself."""
         if topic not in self._steps.compacted:
             with suppress(SubscriptionNotFound, TopicNotFound):
-                return await aborted_ranges(
-                    self._client, topic, self._subscription, shard, offsets, only_first=only_first
-                )
+                return await aborted_ranges(self._client, topic, self._subscription, shard, offsets, only_first=True)
         return []
-
-    async def _without_aborted(self, gaps: Gaps) -> Gaps:
-        """Tells the steps the aborted offsets in these gaps, and returns the gaps that have other offsets too."""
-        self._steps.aborted = aborted = {
-            place: await self._aborted(*place, range(some[0][1], some[-1][2])) for place, some in gaps.items()
-        }
-        others = {
-            place: [
-                (at, low, high) for at, low, high in some if count_within(aborted[place], range(low, high)) < high - low
-            ]
-            for place, some in gaps.items()
-        }
-        return {place: some for place, some in others.items() if some}
-
-    async def _look_up_gaps(self, topic: str) -> None:
-        """Finds the gaps that a restore has left by dividing the messages of one shard among several."""
-        if topic in self._looked_up or topic in self._steps.compacted:
-            return
-        with suppress(InvalidArgument, NotAuthorized, OperationRefused):
-            copied = (
-                await describe_former_shards(self._client.admin.topics, topic, await self._floors(topic))
-            ).restored
-            targets = Counter(one.former_id for one in copied)
-            ends = [(one.end_offset + one.shift, one.shard_id) for one in copied if targets[one.former_id] > 1]
-            for end, shard in sorted(ends):
-                self._steps.merged_to[topic, shard] = end
-        self._looked_up.add(topic)
 
     def _unread(self, topic: str, shard: int) -> int:
         seen = None if (following := self._steps.next_in(topic, shard)) else seen_of(self._state, topic)
@@ -273,8 +245,8 @@ class SkippedRows:
 
     async def _has_rows_before_end(self, topic: str, shard: int, progress: Progress) -> bool:
         """No message would make the position pass a `done` range that ends with gaps."""
-        description = await self._client.admin.topics.describe(topic)
-        return bool(await self._stored(description, shard, range(progress.next, progress.done[-1][1]), limit=1))
+        causes = await self._causes(topic, shard, [gap := range(progress.next, progress.done[-1][1])])
+        return bool(missing_in(gap, causes, is_sparse=False, trims_superseded=True).rows)
 
     async def _examine(self, topic: str, shard: int, needed: int, unread: int, floor: int) -> Skipped | None:
         """Returns None unless the offsets from `needed` up to the floor had rows, or only messages that are no loss."""
@@ -288,41 +260,17 @@ class SkippedRows:
             if not unread:  # A child shard begins at the end of its parents.
                 ends = (shards[one].end_offset if one in shards else own.start_offset for one in own.parents)
                 needed = unread = min(floor, max(ends, default=0))
-            aborted = await self._aborted(topic, shard, range(needed, floor))
-            has_ttl, drops = await self._drop_rules(topic)
-            is_sparse, is_trimmed = self._steps.is_sparse(topic, shard), own.start_offset > needed
-            rows = await self._stored(description, shard, range(needed, floor), limit=floor if is_sparse else 1)
-            # Compaction also deletes the start of a shard, but only messages that later ones have superseded.
-            is_trimmed = is_trimmed and (drops or topic not in self._steps.compacted)
-            if is_trimmed:
-                rows += min(floor, own.start_offset) - needed
+            gap, is_sparse = range(needed, floor), self._steps.is_sparse(topic, shard)
+            causes = await self._causes(topic, shard, [gap], counts_stored=is_sparse)
+            (has_ttl, drops), is_compacted = await self._drop_rules(topic), topic in self._steps.compacted
+            rows, are_gone = missing_in(gap, causes, is_sparse=is_sparse, trims_superseded=is_compacted and not drops)
             if rows:
-                position = f"{shard}:{needed}" if len(shards) == 1 and not is_trimmed else "earliest"
-                remedy = self._remedy(topic, position, has_ttl=has_ttl, is_trimmed=is_trimmed)
-                rows = rows if is_sparse else floor - needed - sum(map(len, aborted))
+                position = f"{shard}:{needed}" if len(shards) == 1 and not are_gone else "earliest"
+                remedy = self._remedy(topic, position, has_ttl=has_ttl, is_trimmed=are_gone)
                 return Skipped(topic, shard, unread, floor, rows, remedy)
-            return (await self._republished(topic, shard, [range(unread, floor)], aborted)).get(unread)
+            if unread < floor and not is_compacted:
+                return Skipped(topic, shard, unread, floor, 0, "")
         return None
-
-    async def _republished(
-        self, topic: str, shard: int, gaps: Sequence[range], aborted: Sequence[range]
-    ) -> dict[int, Skipped]:
-        """Returns the gaps that hold only republished dead letters and aborted messages, by their first offset.
-
-        The gaps are in ascending order. The search ends at the first missed row, because many more may follow.
-        """
-        if not (gaps := [gap for gap in gaps if gap]) or topic in self._steps.compacted:
-            return {}
-        starts, copies = [gap.start for gap in gaps], Counter({gap: count_within(aborted, gap) for gap in gaps})
-        with suppress(NotAuthorized, TopicNotFound):
-            description = await self._client.admin.topics.describe(topic)
-            async with aclosing(self._read(description, shard, range(starts[0], gaps[-1].stop))) as stored:
-                async for offset, is_copy in stored:
-                    if offset in (gap := gaps[bisect_right(starts, offset) - 1]):
-                        if not is_copy:
-                            break
-                        copies[gap] += 1
-        return {gap.start: Skipped(topic, shard, gap.start, gap.stop, 0, "") for gap in gaps if copies[gap] == len(gap)}
 
     async def _drop_rules(self, topic: str) -> tuple[bool, bool]:
         """Returns whether the topic has a TTL, and whether that or its quota drops messages."""
@@ -342,30 +290,3 @@ class SkippedRows:
             f"{topic} still has the rows: to process them, run {ending}`magnetar subscriptions seek {topic} "
             f"{self._subscription} --to {position}`, which repeats no result"
         )
-
-    async def _stored(self, description: TopicDescription, shard: int, offsets: range, *, limit: int) -> int:
-        """Counts the rows that a shard stores at these offsets, up to `limit`."""
-        count = 0
-        async with aclosing(self._read(description, shard, offsets)) as stored:
-            async for _, is_copy in stored:
-                if (count := count + (not is_copy)) >= limit:
-                    break
-        return count
-
-    async def _read(
-        self, description: TopicDescription, shard: int, offsets: range
-    ) -> AsyncGenerator[tuple[int, bool]]:
-        """Yields each of these offsets that has a message, and whether that is a republished dead letter."""
-        own = next((one for one in description.shards if one.shard == shard), None)
-        if own is None or (first := max(offsets.start, own.start_offset)) >= offsets.stop:
-            return
-        start = {one.shard: one.end_offset for one in description.shards} | {shard: first}
-        async with self._client.reader(description.topic, start=start, stop=LATEST, create=False) as reader:
-            while messages := await reader.receive_batch():
-                for some in (some for some in by_batch(messages) if some[0].batch.shard == shard):
-                    is_copy = is_republished(some[0].batch)
-                    for offset in (one.batch.offsets[one.index] for one in some):
-                        if offset in offsets:
-                            yield offset, is_copy
-                        if offset + 1 >= offsets.stop:
-                            return

@@ -29,6 +29,7 @@ MARK_BYTES = 16
 """Length of the mark (a unique request ID) that the broker generates if the request has none."""
 
 MARK_BYTES_MAX = 64
+GAPS_MAX = 1_000
 
 LAYOUTS_MAX = 3
 """Maximum attempts at a seek's dry run. It is repeated if shards are split or merged meanwhile."""
@@ -124,7 +125,7 @@ class SubscriptionAdmin:
         topic, name = topic_name(request.topic), request.subscription
         if request.HasField("aborted_in"):
             await self._record(topic, checked_name("subscription", name))
-            return pb.DescribeSubscriptionResponse(aborted=await self._aborted(topic, request.aborted_in))
+            return await self._explain(topic, request.aborted_in, request.gaps)
         described = None
         if name and (not is_name(name) or await self._topics.subscriptions.get(topic, name) is None):
             described = await self._groups.find(topic, name, open_only=request.open_only)
@@ -263,20 +264,25 @@ class SubscriptionAdmin:
             raise await self._groups.no_subscription(topic, name)
         return record
 
-    async def _aborted(self, topic: str, among: pb.OffsetRange) -> pb.AbortedRanges:
+    async def _explain(
+        self, topic: str, among: pb.OffsetRange, gaps: Sequence[common_pb2.Range]
+    ) -> pb.DescribeSubscriptionResponse:
         """Asks the shard's owner. A shard that the topic no longer has, or an older owner, names no offsets."""
+        edges = [edge for gap in gaps for edge in (gap.start, gap.end)]
+        if len(gaps) > GAPS_MAX or edges != sorted(edges):
+            raise invalid_argument(f"the gaps must be at most {GAPS_MAX} ranges in ascending order")
         if all(shard.shard_id != among.shard_id for shard in (await self._topics.get(topic)).shards):
-            return pb.AbortedRanges()
+            return pb.DescribeSubscriptionResponse()
         offsets = common_pb2.Range(start=among.first_offset, end=among.end_offset)
         found = await self._owners.describe(
-            pb.DescribeShardRequest(topic=topic, shard_id=among.shard_id, aborted_in=offsets)
+            pb.DescribeShardRequest(topic=topic, shard_id=among.shard_id, aborted_in=offsets, gaps=gaps)
         )
         if found is None:
             raise unavailable(
                 f"the broker that owns a shard is not responding: try again (shard=`{among.shard_id}`)",
                 retry_after_ms=RETRY_AFTER_MS,
             )
-        return found.aborted
+        return pb.DescribeSubscriptionResponse(aborted=found.aborted, offset_causes=found.offset_causes)
 
     async def _describe(
         self, topic: str, records: Sequence[SubscriptionRecord], *, ages: bool = False, open_only: bool = False
