@@ -11,7 +11,11 @@ from typing import Any
 import pytest
 
 from magnetar.cli.verbs import run_command_line
+from magnetar.client import EARLIEST, LATEST, InvalidArgument
 from magnetar.node.rpc import unavailable
+from magnetar.pipelines import Pipeline
+from magnetar.pipelines._runtime.runner import PipelineRun
+from magnetar.pipelines._tools.admin import reset_pipeline
 from testing.geo_admin import topic_when
 from testing.geo_links import publish
 from testing.geo_world import NAMESPACE, TOPIC, Regions, Site
@@ -46,6 +50,35 @@ async def geo(regions: Regions, capsys: pytest.CaptureFixture[str], monkeypatch:
     await commands.run(regions.east, f"enable {NAMESPACE} --peer west")
     await commands.run(regions.east, f"status {NAMESPACE} --wait")
     return commands
+
+
+@pytest.mark.slow
+async def test_a_pipeline_repeats_no_result_after_a_switch_in_either_direction(regions: Regions, geo: Commands) -> None:
+    async def run(site: Site, **options: Any) -> list[int]:
+        pipeline, client = Pipeline("billing"), await site.client()
+        pipeline.each(TOPIC, to=f"{NAMESPACE}/invoices", name="bill")(lambda row: row)
+        await PipelineRun(client, pipeline, wait=False, **options).run()
+        async with client.reader(f"{NAMESPACE}/invoices", start=EARLIEST, stop=LATEST) as reader:
+            return [json.loads(one.payload)["id"] async for one in reader]
+
+    async def order(site: Site, id: int) -> None:
+        async with (await site.client()).producer(TOPIC) as producer:
+            await producer.send(b'{"id": %d}' % id)
+
+    await order(regions.east, 1)
+    assert await run(regions.east) == [1]
+    assert "the pipeline billing stays" in await geo.run(regions.east, f"switch {NAMESPACE} --to west")
+    with pytest.raises(InvalidArgument, match="no state in this cluster"):
+        await run(regions.west)
+    await run(regions.west, start=LATEST)
+    await order(regions.west, 2)
+    assert await run(regions.west) == [1, 2]
+    await geo.run(regions.west, f"switch {NAMESPACE} --to east")
+    with pytest.raises(InvalidArgument, match="west has been the primary"):
+        await run(regions.east)
+    await reset_pipeline(await regions.east.client(), "billing", LATEST)
+    await order(regions.east, 3)
+    assert await run(regions.east) == [1, 2, 3]
 
 
 async def test_a_dry_run_changes_nothing(regions: Regions, geo: Commands) -> None:

@@ -5,20 +5,23 @@ import json
 import shutil
 from collections import Counter
 from contextlib import suppress
+from datetime import UTC, datetime
 from decimal import Decimal
 from functools import partial
 from itertools import count
 
 import duckdb
 import pytest
+from cli.conftest import Magnetar
 
 from magnetar.client import EARLIEST, LATEST, DeadLetter, InvalidArgument, connect
 from magnetar.pipelines import Delta, DuckDB, Iceberg, Parquet, Pipeline
 from magnetar.pipelines._runtime import instance, runner
 from magnetar.pipelines._runtime.runner import PipelineRun
 from magnetar.pipelines._state.changelog import PipelineLog
-from magnetar.pipelines._tools.admin import describe_pipeline
+from magnetar.pipelines._tools.admin import delete_pipeline, describe_pipeline, reset_pipeline
 from magnetar.pipelines._tools.preview import preview_pipeline
+from magnetar.pipelines.sinks import SinkRejected
 from testing.forked_standalone import standalone
 
 pytestmark = pytest.mark.slow
@@ -155,7 +158,7 @@ def table(request, shop, monkeypatch, tmp_path):
     return shop.table(request.param)
 
 
-async def test_a_running_pipeline_fills_a_dropped_table_and_reports_an_emptied_one(shop, table):
+async def test_a_running_pipeline_fills_a_dropped_table_and_an_emptied_one(shop, table):
     async def until(condition):
         async with asyncio.timeout(PATIENCE_S):
             while not condition():
@@ -172,11 +175,76 @@ async def test_a_running_pipeline_fills_a_dropped_table_and_reports_an_emptied_o
     assert (table.rows(), shop.said("step is rebuilt: its table is missing")) == ([("a", 4), ("b", 7), ("c", 5)], 1)
     table.empty()
     await shop.order(("c", 1))
-    await until(lambda: shop.said("run the pipeline with --rebuild step"))
+    await until(lambda: shop.said("is running") == 4 and not run.statistics.pending_results)
     run.stop()
     await running
-    await shop.run(pipeline, rebuild=["step"])
     assert table.rows() == [("a", 4), ("b", 7), ("c", 6)]
+
+
+async def test_a_restored_table_stops_the_run_until_it_is_emptied(shop, tmp_path):
+    table = shop.table()
+    await shop.run(pipeline := shop.pipeline(f"{TOTALS} HAVING sum(price) < 9", table.sink()))
+    [file] = tmp_path.rglob("*.duckdb")
+    backup = file.read_bytes()
+    await shop.order(("b", 5), ("c", 2))
+    await shop.run(pipeline)
+    file.write_bytes(backup)
+    for options in ({}, {"rebuild": ["step"]}):
+        with pytest.raises(SinkRejected, match="restored or replaced: empty the table"):
+            await shop.run(pipeline, **options)
+    table.empty()
+    await shop.run(pipeline)
+    assert table.rows() == [("a", 4), ("c", 2)]
+
+
+async def test_a_table_that_deletions_have_emptied_is_not_rebuilt(shop):
+    table = shop.table()
+    await shop.run(pipeline := shop.pipeline(f"{TOTALS} HAVING sum(price) < 9", table.sink()))
+    await shop.order(("a", 9), ("b", 9))
+    await shop.run(pipeline)
+    await shop.order(("c", 2))
+    await shop.run(pipeline)
+    assert (table.rows(), shop.said("is rebuilt")) == ([("c", 2)], 0)
+
+
+async def test_the_emptied_table_of_a_function_stops_the_run(shop):
+    table, pipeline = shop.table(), Pipeline(shop.name)
+    pipeline.each(shop.name, to=table.sink("id"), name="step")(lambda row: {"id": row["id"]})
+    await shop.run(pipeline)
+    table.empty()
+    with pytest.raises(InvalidArgument, match="missing or empty: write all results with --rebuild step"):
+        await shop.run(pipeline)
+    await shop.run(pipeline, rebuild=["step"])
+    assert table.rows() == [(0,), (1,), (2,)]
+
+
+@pytest.mark.parametrize("start", [EARLIEST, "2020-01-01"])
+async def test_a_reset_does_not_append_the_rows_of_a_table_again(shop, start):
+    table = shop.table()
+    await shop.run(pipeline := shop.pipeline("SELECT id FROM orders", table.sink()))
+    await reset_pipeline(shop.client, shop.name, start)
+    with pytest.raises(InvalidArgument, match="would have its rows twice"):
+        await shop.run(pipeline)
+    table.empty()
+    await shop.run(pipeline)
+    await reset_pipeline(shop.client, shop.name, LATEST)
+    await shop.run(pipeline)
+    assert table.rows() == [(0,), (1,), (2,)]
+
+
+async def test_new_totals_of_a_topic_whose_beginning_is_gone_need_a_start(shop, server):
+    await shop.run(shop.pipeline("SELECT id FROM orders", f"{shop.name}-copy"))
+    await shop.expire()
+    await delete_pipeline(shop.client, shop.name)
+    await shop.order(("c", 2))
+    table = shop.table()
+    with pytest.raises(InvalidArgument, match=r"were deleted.*--from earliest"):
+        await shop.run(shop.pipeline(TOTALS, table.sink()))
+    await shop.run(shop.pipeline(TOTALS, table.sink()), start=EARLIEST)
+    await shop.run(shop.pipeline(TOTALS, table.sink()))
+    assert table.rows() == [("c", 2)]
+    asked = await asyncio.to_thread(Magnetar(server).run, "sql", f'SELECT count(*) FROM "{shop.name}"')
+    assert f"only since {datetime.now(UTC):%Y-}" in asked.err
 
 
 @pytest.mark.parametrize(("value", "mean"), [("price", Decimal("3.666666666667")), ("price::DOUBLE", 11 / 3)])
@@ -248,7 +316,7 @@ async def test_without_its_input_a_dropped_table_stops_the_pipeline_and_a_consta
     with pytest.raises(InvalidArgument, match=r"its table is missing.*were deleted.*--no-rebuild step"):
         await shop.run(pipeline(2))
     await shop.run(pipeline(2), no_rebuild=["step"])
-    assert shop.said("its table is missing, and gets only the step's new results") == 1
+    assert shop.said("its table is missing or empty, and gets only the step's new results") == 1
     await shop.order(("c", 1))
     await shop.run(pipeline(2))
     assert table.rows() == [("c", 2)]

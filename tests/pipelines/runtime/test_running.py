@@ -176,7 +176,9 @@ async def test_each_row_of_a_query_has_its_result_once_and_finds_the_table(clien
     pipeline = Pipeline("joined")
     pipeline.table("joined-users", name="users")
     pipeline.stream("joined-in", name="clicks", columns={"n": "BIGINT"})
-    pipeline.sql("SELECT n, name FROM clicks JOIN users USING (user)", to="joined-out", key="name")
+    pipeline.sql(
+        "SELECT n, name FROM clicks JOIN users USING (user)", to="joined-out", errors="dead-letter", key="name"
+    )
     await publish(client, "joined-in", 100)
     async with client.producer("joined-users") as producer:
         for name in ("old", "new"):
@@ -199,21 +201,6 @@ async def test_each_row_of_a_query_has_its_result_once_and_finds_the_table(clien
     [dead] = await read(client, "joined-in.joined.dead")
     assert dead.payload == b'{"user": 1, "n": "x"}'
     assert dead.properties["dead-letter.reason"] == 'n has type BIGINT, and this value does not fit: "x"'
-
-
-async def test_a_table_that_lacks_the_first_messages_of_its_topic_is_named(client):
-    """They are deleted when other pipelines have read them."""
-    pipeline, lines = Pipeline("lacks"), []
-    pipeline.table("lacks-users", name="users", key="user", columns={"user": "BIGINT"})
-    pipeline.stream("lacks-in", name="clicks", columns={"user": "BIGINT"})
-    pipeline.sql("SELECT user FROM clicks JOIN users USING (user)", to="lacks-out")
-    await finish(client, pipeline, report=lines.append)
-    await publish(client, "lacks-users", 7)
-    [subscription] = await client.admin.subscriptions.list("lacks-users")
-    await client.admin.subscriptions.seek("lacks-users", subscription.subscription, LATEST)
-    assert [line for line in lines if "the first messages" in line] == []
-    await finish(client, pipeline, report=lines.append)
-    assert [line for line in lines if line.startswith("the first messages of public/default/lacks-users were deleted")]
 
 
 async def test_a_query_waits_for_the_first_row_of_its_table(client):

@@ -3,7 +3,7 @@
 import asyncio
 import sys
 from collections.abc import Awaitable, Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from enum import StrEnum
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -246,13 +246,27 @@ def switch(
         limit_s = 60.0 if undo_after is None else undo_after
         try:
             with _progress("switching") as show:
-                return await client.admin.geo.switch(namespace, to, timeout=limit_s, dry_run=dry_run, on_progress=show)
+                changed = await client.admin.geo.switch(
+                    namespace, to, timeout=limit_s, dry_run=dry_run, on_progress=show
+                )
         except asyncio.CancelledError:
             if not dry_run:
                 note(f"a switch that has begun continues in the cluster: see `magnetar geo status {namespace}`")
             raise
+        await _note_pipelines(client, changed.namespace, to)
+        return changed
 
     _run_change(run, f"{to} {{is}} the primary of {namespace}", dry_run, output, server, timeout)
+
+
+async def _note_pipelines(client: Client, namespace: str, to: str) -> None:
+    from magnetar.client import MagnetarError
+    from magnetar.pipelines._tools.admin import list_pipelines
+
+    with suppress(MagnetarError):  # The switch has succeeded, and the pipelines check their own start.
+        for one in await list_pipelines(client):
+            if any(topic.startswith(f"{namespace}/") for topic in one.topics):
+                note(f"the state of the pipeline {one.pipeline} stays in this cluster: start it in {to} with --from")
 
 
 @app.command()

@@ -38,6 +38,7 @@ __all__ = [
     "first_published_us",
     "has_caught_up",
     "is_async",
+    "is_geo_copy",
     "is_republished",
     "subscription_of",
     "table_fetcher_of",
@@ -60,6 +61,11 @@ def subscription_of(message: Message[Any]) -> str | None:
 def first_published_us(batch: MessageBatch[Any]) -> int:
     """Returns when a broker first accepted a batch, in this cluster or in the one from which it was copied."""
     return batch._first_published_us
+
+
+def is_geo_copy(batch: MessageBatch[Any]) -> bool:
+    """Returns whether geo-replication has copied a batch from another cluster."""
+    return batch._originals is not None
 
 
 def is_republished(batch: MessageBatch[Any]) -> bool:

@@ -6,6 +6,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from magnetar.client._tooling.connections import asyncio_client_of, portal_of
+from magnetar.client.positions import Position, parsed_position
 from magnetar.pipelines._adhoc.clients import blocking_client
 from magnetar.pipelines._runtime.runner import PipelineRun
 from magnetar.pipelines.pipeline import Pipeline
@@ -18,6 +19,7 @@ if TYPE_CHECKING:
 def run_pipeline(
     pipeline: Pipeline,
     *,
+    start: Position | None = None,
     close_windows: bool = False,
     rebuild: Sequence[str] = (),
     client: "sync.Client | SharedClient | None" = None,
@@ -30,6 +32,7 @@ def run_pipeline(
 
     Args:
         pipeline: The pipeline, which resumes where its last run stopped.
+        start: Where the first run starts, as with `--from`.
         close_windows: Whether to close the open windows at the end of the input.
         rebuild: The steps whose results are computed again.
         client: See `read_table`.
@@ -45,7 +48,13 @@ def run_pipeline(
     steps, report = [rebuild] if isinstance(rebuild, str) else rebuild, partial(print, file=sys.stderr)
     with blocking_client(client) as opened:
         run = PipelineRun(
-            asyncio_client_of(opened), pipeline, wait=False, close_windows=close_windows, rebuild=steps, report=report
+            asyncio_client_of(opened),
+            pipeline,
+            start=None if start is None else parsed_position(start),
+            wait=False,
+            close_windows=close_windows,
+            rebuild=steps,
+            report=report,
         )
         portal_of(opened).run(run.run())
     return run.rows

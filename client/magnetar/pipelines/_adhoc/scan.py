@@ -5,11 +5,22 @@ The scan uses readers instead of subscriptions, so the cluster stores no state f
 
 from collections.abc import Callable, Coroutine, Generator, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from datetime import UTC, datetime
 from typing import Any, TypeVar
 
 import pyarrow as pa
 
-from magnetar.client import EARLIEST, LATEST, MagnetarError, Message, Reader, Schema, sync
+from magnetar.client import (
+    EARLIEST,
+    LATEST,
+    MagnetarError,
+    Message,
+    NotAuthorized,
+    Reader,
+    Schema,
+    ShardDescription,
+    sync,
+)
 from magnetar.client._tooling.connections import asyncio_client_of, portal_of
 from magnetar.client._tooling.consumers import (
     LOAD_POLL_S,
@@ -24,6 +35,7 @@ from magnetar.pipelines._runtime.debezium_history import NOTICE, stop_cause
 from magnetar.pipelines._runtime.rows import ReceivedRows, by_batch
 from magnetar.pipelines._runtime.samples import registered_columns, sample_of
 from magnetar.pipelines._runtime.topic_schemas import TopicSchemas
+from magnetar.pipelines._state.processed_rows import has_lost_beginning
 from magnetar.pipelines.pipeline import SAMPLE_ROWS
 
 T = TypeVar("T")
@@ -46,6 +58,7 @@ class TopicScan:
 
     Attributes:
         is_known: Whether the columns reflect all stored messages.
+        begins_at: The publish time of the first stored message, if the scan would have read earlier ones.
     """
 
     def __init__(self, client: sync.Client, rows: TopicRows, start: Start, progress: Progress) -> None:
@@ -62,14 +75,20 @@ class TopicScan:
         self._ends: dict[int, int] | None = None
         """Where the first complete reading ended. Later readings end there too, so that all see the same rows."""
         self.is_known = False
-        self._run(self._learn())
+        self.begins_at: datetime | None = None
+        self._run(self._learn(shards))
 
     def _run(self, work: Coroutine[Any, Any, T]) -> T:
         return self._portal.run(work)
 
-    async def _learn(self) -> None:
+    async def _learn(self, shards: Sequence[ShardDescription]) -> None:
         async with self._reader(follows=False) as reader:
             messages = self._without_notices(await reader.receive_batch(SAMPLE_ROWS))
+        with suppress(NotAuthorized):
+            if await has_lost_beginning(self._client, self._topic, shards):
+                first = min((one.publish_time for one in messages), default=datetime.now(UTC))
+                is_cut = any(one.id.offset == self._stored.get(one.batch.shard, (-1,))[0] for one in messages)
+                self.begins_at = first if self._start is EARLIEST or is_cut else None
         if not messages:
             self.rows.learn(*await sample_of(self._client, self._topic))
         elif self._schemas.changed(messages):

@@ -175,7 +175,7 @@ class QuerySession:
             raise
         finally:
             self._close_streams()
-        remarks = [one for scan in self.scans for one in self._remarks(scan.rows)]
+        remarks = [one for scan in self.scans for one in self._remarks(scan)]
         for remark in (one for one in remarks if one not in self._reported):
             self._reported.add(remark)
             self._options.report(remark)
@@ -185,7 +185,11 @@ class QuerySession:
         for stream in self._streams.values():
             stream.close()
 
-    def _remarks(self, rows: TopicRows) -> Iterator[str]:
+    def _remarks(self, scan: TopicScan) -> Iterator[str]:
+        rows = scan.rows
+        if scan.begins_at is not None:
+            since = f"{scan.begins_at:%Y-%m-%d %H:%M:%S} UTC"
+            yield f"the query covers {rows.of.topic} only since {since}, because its earlier messages were deleted"
         if rows.skipped:
             yield f"left out {rows.skipped:,} of the messages, for example: {rows.first_skipped}"
         if ended := rows.columns.schema.ended:

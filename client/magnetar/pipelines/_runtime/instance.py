@@ -30,6 +30,7 @@ from magnetar.pipelines._runtime.edits.stored_input import StoredInput
 from magnetar.pipelines._runtime.missing_topics import find_missing_topics
 from magnetar.pipelines._runtime.outage_monitor import OutageMonitor
 from magnetar.pipelines._runtime.publishing import Publishing
+from magnetar.pipelines._runtime.recovery.first_start import check_beginnings, check_other_cluster
 from magnetar.pipelines._runtime.recovery.replaced_topics import ReplacedTopics
 from magnetar.pipelines._runtime.recovery.skipped_rows import SKIPPED, SkippedRows
 from magnetar.pipelines._runtime.removed_steps import (
@@ -177,6 +178,9 @@ class PipelineInstance:
         )
         if not await replaced.follow():
             return
+        with self._waiting.on("the input topics are looked up"):
+            for check in (check_beginnings, check_other_cluster):
+                await check(self._client, self._pipeline, self._state, self._options)
         if self._pipeline.queries and not self._state.rows(COLUMNS):
             await self._check_queries()
         edit = Edit(self._client, self._pipeline, self._state, self._options, self._waiting)
@@ -409,11 +413,6 @@ class PipelineInstance:
         for topic in new:
             if topic in trimmed or self._sources.has_several_partitions(topic):
                 await self._sources.check_last_values(topic, lambda: self._options.stopping)
-        for topic in trimmed:
-            self._options.report(
-                f"the first messages of {topic} were deleted, or skipped by a seek, so queries do not see their rows: "
-                "publish them again, and set the topic's --retention for the next pipeline"
-            )
         ends = await self._sources.ends(topics)
         while not self._options.stopping and not self._steps.has_reached(ends):
             await self._work_on(await self._receive(topics[0], timeout_s=IDLE_S))
@@ -460,6 +459,7 @@ class PipelineInstance:
         self._publishing = Publishing(
             self._client, self._pipeline, f"{self._pipeline.name}.{life}", self._state, self._stack,
             self._options.report, lambda: self._options.stopping or self._has_failed, self._waiting,
+            self._options.no_rebuild,
         )  # fmt: skip
         report_needless_drops(self._pipeline, self._state, drop, self._options.report)
         with self._waiting.on("the pipeline's subscriptions are checked"):
@@ -639,8 +639,3 @@ class PipelineInstance:
         ) and now - statistics.dead_reported_at >= pause_s:
             statistics.dead_reported, statistics.dead_reported_at = statistics.counts[DEAD_LETTERS], now
             self._options.report(f"new dead letters: {new:,}; the last one is in {self._steps.last_dead}")
-            if "and this value does not fit" in self._steps.last_dead and self._steps.last_dead.count(".dead: "):
-                self._options.report(
-                    "if the field has changed its type, declare it as JSON with columns=, cast it in the queries, and "
-                    "rebuild them, which also processes the rejected rows"
-                )

@@ -49,6 +49,7 @@ class Publishing:
         report: Receives a line of text for each event that the operator should know about.
         ends: Returns whether the run is stopping, in which case unavailable sinks are not waited for.
         waiting: Detects that topics are not responding.
+        accepted: The steps whose tables may lack rows.
     """
 
     def __init__(
@@ -61,6 +62,7 @@ class Publishing:
         report: Callable[[str], None],
         ends: Callable[[], bool],
         waiting: OutageMonitor,
+        accepted: Collection[str] = (),
     ) -> None:
         self._client, self._writer, self._state, self._stack = client, writer, state, stack
         self._report, self._ends, self._waiting = report, ends, waiting
@@ -70,7 +72,7 @@ class Publishing:
         self.columns = ResultColumns(state, pipeline.sinks, report)
         self._sinks = [
             SinkWriter(
-                sink, writer, state, self.columns, report, TableWatch(pipeline, name, state, report), ends,
+                sink, writer, state, self.columns, report, TableWatch(pipeline, name, state, report, accepted), ends,
                 dead_letter_topic(pipeline, name),
             )
             for name, sink in pipeline.sinks.items()

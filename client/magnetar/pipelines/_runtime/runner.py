@@ -38,6 +38,8 @@ OTHER_ENDS_S = 30.0
 running for some seconds.
 """
 RETRY_S = 1.0
+REBUILT_S = 600.0
+"""A run stops if it needs the same rebuild again within this time, as when a trigger keeps a table empty."""
 
 log = logging.getLogger("magnetar.pipelines")
 
@@ -119,7 +121,7 @@ class PipelineRun:
             )
 
     async def _run(self) -> None:
-        outdated, rebuilds = "", 0
+        outdated, outdated_at, rebuilds = "", 0.0, 0
         while not self.options.stopping:
             has_run, replaced = False, None
             try:
@@ -137,9 +139,10 @@ class PipelineRun:
             except RowWasReplaced:
                 replaced = self.options.replaced
             except NeedsRebuild as error:  # A schema has changed, or a table is gone. The next instance rebuilds.
-                if str(error) == outdated and self.statistics.rebuilds == rebuilds:
+                is_futile = self.statistics.rebuilds == rebuilds or time.monotonic() - outdated_at < REBUILT_S
+                if str(error) == outdated and is_futile:
                     raise
-                outdated, rebuilds = str(error), self.statistics.rebuilds
+                outdated, outdated_at, rebuilds = str(error), time.monotonic(), self.statistics.rebuilds
             except RetriableError as error:
                 self.waiting.failed(error)
                 await asyncio.sleep(RETRY_S)

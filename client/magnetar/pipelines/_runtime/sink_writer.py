@@ -63,7 +63,7 @@ def dead_letter_topic(pipeline: Pipeline, target: str) -> str | None:
     """Returns the topic for the results that a sink rejects, or None if such a result stops the run.
 
     A stored result does not say which step produced it, so every step that writes to the sink must allow dead letters.
-    A query with windows cannot set `errors`, and always allows them.
+    A query with windows always allows them.
     """
     steps = [step for step in pipeline.steps if step.target == target]
     allowed = [step.errors == "dead-letter" or (isinstance(step, SqlStep) and step.every_us) for step in steps]
@@ -172,13 +172,19 @@ class SinkWriter:
         if has > newest:
             set_last_number(self._state, name, has)
         self._watch.expect(max(has, known))
+        contents = await self._contents(has, when_unavailable) if max(has, known) else Contents.ROWS
         if not self.is_held:
-            self._watch.report_gap(has, known)
-            if max(has, known) and (read_contents := getattr(self.sink, "_contents", None)):
-                self._watch.found(await self._read(read_contents, when_unavailable) or Contents.ROWS)
+            self._watch.found(contents)
+        if not self.is_held or contents is Contents.ROWS:  # A rebuild cannot correct the rows of a restored table.
+            self._watch.check_gap(has, known, contents)
         if has:
             self._columns.fix(name)
         self._note(has)
+
+    async def _contents(self, has: int, when_unavailable: Callable[[], Awaitable[None]] | None = None) -> Contents:
+        if (read_contents := getattr(self.sink, "_contents", None)) is None:
+            return Contents.ROWS if has else Contents.MISSING
+        return await self._read(read_contents, when_unavailable) or Contents.ROWS
 
     def note_arrivals(self) -> None:
         """Records the outcome of a finished write. Raises SinkRejected."""
@@ -257,6 +263,7 @@ class SinkWriter:
                 self.task.exception()  # Otherwise asyncio logs the exception as never retrieved.
 
     def _note(self, has: int) -> None:
+        self._watch.stored(has)
         rows = self._rows
         arrived = [number for number in map(int, rows) if number <= has]
         self.pending_bytes -= sum(rows[str(number)].size_bytes for number in arrived if number <= self._counted)
@@ -299,7 +306,8 @@ class SinkWriter:
                     break
                 if found == has:  # The conflict was with another writer of the same table.
                     await asyncio.sleep(random.uniform(0, RETRY_S))
-                self._watch.report_gap(found, has)
+                elif found < has:
+                    self._watch.check_gap(found, has, await self._contents(found))
                 has = found
             except SinkUnavailable as error:
                 self.is_unavailable = True
@@ -319,7 +327,7 @@ class SinkWriter:
 
     def _observe(self, contents: Contents) -> None:
         self._found = contents
-        if contents is Contents.MISSING and self._watch.must_exist:
+        if self._watch.is_lost(contents):
             raise TableMissing(self.sink.name)
 
     def _note_rejected(self, error: RowsRejected, results: list[tuple[int, StateRow]]) -> bool:

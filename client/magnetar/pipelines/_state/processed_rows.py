@@ -1,6 +1,6 @@
 """Finds out whether a topic still has the rows that a pipeline has processed."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from enum import Enum
 
 from magnetar.client import Client, NotAuthorized, ShardDescription, TopicNotFound
@@ -39,6 +39,13 @@ async def find_loss(client: Client, state: PipelineState, topic: str) -> Loss | 
     ):
         return Loss.COMPACTED if await _is_only_compacted(client, topic) else Loss.DELETED
     return Loss.COMPACTED if any((shards[id].compacted_to or 0) > first for id, first in firsts.items()) else None
+
+
+async def has_lost_beginning(client: Client, topic: str, described: Sequence[ShardDescription]) -> bool:
+    """Returns whether a topic has deleted its first messages, other than by compaction. Raises NotAuthorized."""
+    shards = {one.shard: one for one in described}
+    is_trimmed = any(one.start_offset > _origin(shards, one.shard) for one in described)
+    return is_trimmed and not await _is_only_compacted(client, topic)
 
 
 async def _is_only_compacted(client: Client, topic: str) -> bool:

@@ -23,7 +23,8 @@ The state is divided into *spaces*, each of which maps keys to values:
 - `dropped`: A digest of the definition with which `--drop` last emptied a step, by step.
 - `counts`: The counters that `magnetar pipelines list` shows.
 - `target`: The number of the last result, by target.
-- `filled-after`: The number of the last result before a sink's table was filled anew, by sink.
+- `filled-after`: What the table of each sink must have. See `sink_tables.py`.
+- `geo-terms`: The term of each replicated namespace at the last start in its primary.
 - `result/<target>`: The results that may not have been delivered, by number.
 
 Pure: this module does no I/O.
@@ -45,10 +46,13 @@ TABLE_KEYS, FUNCTIONS, TARGETS = "table-keys", "state/", "target"
 STEPS, FORMER_QUERIES, STAGED = "steps", "former-queries", "staged/"
 FORMER, FORMER_KEYS, FORMER_STEPS = "former/", "former/keys/", "former/steps/"
 
-FILLED_AFTER, DEFERRED = "filled-after", "deferred"
+FILLED_AFTER, DEFERRED, GEO_TERMS = "filled-after", "deferred", "geo-terms"
 
 RESET_FROM = "reset"
-"""Key, in the `pipeline` space, that is `earliest` or `later` between a reset and the next start."""
+"""Key, in the `pipeline` space, that is set between a reset and the next start.
+
+It is `earliest`, `earlier` if the reset returns to some of the processed rows, or else `later`.
+"""
 
 LAST_RESET = "last-reset"
 """Key, in the `pipeline` space, to which the next start moves the value of RESET_FROM."""

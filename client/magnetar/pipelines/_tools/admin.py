@@ -12,6 +12,7 @@ from datetime import UTC, datetime
 
 from magnetar.client import (
     EARLIEST,
+    LATEST,
     AlreadyExists,
     Client,
     InvalidArgument,
@@ -184,7 +185,9 @@ async def reset_pipeline(
                 "the pipeline has no state to reset: set its start position with `magnetar run --from` "
                 f"(pipeline=`{name}`)"
             )
-        summary = newest.summary.after_reset(newest.start, StateRow(b"earliest" if start == EARLIEST else b"later"))
+        summary = newest.summary.after_reset(
+            newest.start, await _direction(client, name, newest.summary.state(), start)
+        )
         state = summary.state()
         generation, subscription, tables = generation_in(state), names_in(state, name)[1], topics_in(state, "tables")
         for topic in topics_in(state):
@@ -201,6 +204,21 @@ async def reset_pipeline(
         # Delete the subscriptions of the last two generations, because the previous reset may have been interrupted
         # before this step.
         await _delete_subscriptions(client, state, name, range(generation - 2, generation))
+
+
+async def _direction(client: Client, name: str, state: PipelineState, start: Position) -> StateRow:
+    """Returns the value of RESET_FROM for a reset of this state."""
+    if start == EARLIEST:
+        return StateRow(b"earliest")
+    if state.rows(PIPELINE).get(RESET_FROM, StateRow(b"later")).value != b"later" and start != LATEST:
+        return StateRow(b"earlier")  # The former reset has deleted the positions.
+    for topic in {*topics_in(state)} - {*topics_in(state, "tables")}:
+        with suppress(TopicNotFound, SubscriptionNotFound):
+            positions = positions_in(state, topic)
+            cursors = await client.admin.subscriptions.seek(topic, names_in(state, name)[1], start, dry_run=True)
+            if any(one.shard in positions and one.floor < positions[one.shard].next for one in cursors):
+                return StateRow(b"earlier")
+    return StateRow(b"later")
 
 
 async def _store_reset(producer: Producer, newest: NewestCommit, summary: StateSummary) -> None:

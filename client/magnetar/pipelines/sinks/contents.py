@@ -23,7 +23,7 @@ class Contents(Enum):
 
 
 class TableMissing(SinkRejected):
-    """A write must not create the table, because the table would lack the earlier results."""
+    """A write must not go to a missing or empty table, which would lack the earlier results."""
 
 
 observer: ContextVar[Callable[[Contents], None] | None] = ContextVar("observer", default=None)

@@ -52,7 +52,7 @@ from magnetar.pipelines.sinks import key_columns
 
 NEW = "it is new"
 OTHER_CASTS = "its casts have changed"
-LOST = "its table is missing"
+LOST = "its table is missing or empty"
 REQUESTED = "--rebuild asks for it"
 
 
@@ -241,6 +241,9 @@ class _Planner:
                 found = StepPlan(Action.STOP, reason)
         if step.target in self._lost and found.action is Action.CONTINUE:
             found = StepPlan(Action.CONTINUE, f"{LOST}, and gets only the step's new results")
+            if step.name not in self._no_rebuild:
+                remedy = f"write all results with --rebuild {step.name}, or only new ones with --no-rebuild {step.name}"
+                found = StepPlan(Action.STOP, f"{LOST}: {remedy}")
         change = self._facts.changes.get(step.name)
         is_edited = found.action is Action.REBUILD or (
             change is not None and not _is_doubtful(change) and step.name not in self._no_rebuild

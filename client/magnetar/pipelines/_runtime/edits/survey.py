@@ -76,7 +76,7 @@ class Surveyor:
         """Raises InvalidArgument if a query does not fit its input."""
         pipeline, state = self._pipeline, self._state
         self._check_requests()
-        self._tables = await look_at_tables(pipeline, state, self._options.rebuild)
+        self._tables = await look_at_tables(pipeline, state, self._options.rebuild, self._options.no_rebuild)
         with self._waiting.on("the policies of the topics are checked"):
             self._unfit_targets = await unfit_targets(self._client, pipeline)
         if outdated_steps(pipeline, state):
