@@ -227,7 +227,9 @@ class PipelineSimulation(Simulation):
                 producer, small = client.producer, {"batching": Batching(max_messages=1)}
                 client.producer = lambda topic, **more: producer(topic, **more | (small if topic == STATE else {}))
             report = partial(self.world.transcript.note, name, "reports")
-            run = self._runs[name] = PipelineRun(client, self._pipeline, report=report, memory="100MB")
+            again = [step.name for step in self._pipeline.steps]  # After a reset, they append their results again.
+            run = PipelineRun(client, self._pipeline, report=report, memory="100MB", no_rebuild=again)
+            self._runs[name] = run
             await run.run()
 
     # --- what happens beside it ---

@@ -414,7 +414,9 @@ async def test_a_reset_reads_the_topics_again_with_empty_state(client, monkeypat
     restore()
     await reset_pipeline(client, "again", EARLIEST)
     assert (await describe_pipeline(client, "again")).lag_messages == 10
-    await finish(client, pipeline)
+    with pytest.raises(InvalidArgument, match="would have its results twice"):
+        await finish(client, pipeline)
+    await finish(client, pipeline, no_rebuild=["count"])
     results = await read(client, "again-out")
     check_counts(results[:10], 10)
     check_counts(results[10:], 10)
@@ -458,7 +460,7 @@ async def test_commands_read_the_end_of_a_large_state_alone(client, monkeypatch)
     found = await describe_pipeline(client, "vast")
     assert (found.lag_messages, found.state_bytes) == (20, (await stored_state(client, "vast")).living_bytes)
     assert found.state_bytes < 5000
-    await finish(client, pipeline)
+    await finish(client, pipeline, no_rebuild=[step.name for step in pipeline.steps])
     check_counts((await read(client, "vast-out"))[10:], 10)
 
 
@@ -499,7 +501,7 @@ async def test_after_a_reset_windows_are_counted_again(client):
     await finish(client, pipeline)
     await finish(client, pipeline)
     await reset_pipeline(client, "recount", EARLIEST)
-    await finish(client, pipeline)
+    await finish(client, pipeline, no_rebuild=["recount-out"])
     found = [json.loads(message.payload) for message in await read(client, "recount-out")]
     minutes = [{"window_start": f"1970-01-01T00:0{minute}:00Z", "rows": 60} for minute in range(3)]
     assert found == minutes * 2

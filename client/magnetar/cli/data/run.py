@@ -61,7 +61,7 @@ DropOption = Annotated[
 ]
 NoRebuildOption = Annotated[
     list[str] | None,
-    typer.Option("--no-rebuild", metavar="STEP", help="Apply a new or edited step only to new rows."),
+    typer.Option("--no-rebuild", metavar="STEP", help="Continue a step without repairing its earlier results."),
 ]
 RebuildOption = Annotated[
     list[str] | None,

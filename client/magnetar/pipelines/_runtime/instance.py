@@ -30,7 +30,7 @@ from magnetar.pipelines._runtime.edits.stored_input import StoredInput
 from magnetar.pipelines._runtime.missing_topics import find_missing_topics
 from magnetar.pipelines._runtime.outage_monitor import OutageMonitor
 from magnetar.pipelines._runtime.publishing import Publishing
-from magnetar.pipelines._runtime.recovery.first_start import check_beginnings, check_other_cluster
+from magnetar.pipelines._runtime.recovery.first_start import check_beginnings, check_other_cluster, check_reset
 from magnetar.pipelines._runtime.recovery.replaced_topics import ReplacedTopics
 from magnetar.pipelines._runtime.recovery.skipped_rows import SKIPPED, SkippedRows
 from magnetar.pipelines._runtime.removed_steps import (
@@ -179,7 +179,7 @@ class PipelineInstance:
         if not await replaced.follow():
             return
         with self._waiting.on("the input topics are looked up"):
-            for check in (check_beginnings, check_other_cluster):
+            for check in (check_beginnings, check_reset, check_other_cluster):
                 await check(self._client, self._pipeline, self._state, self._options)
         if self._pipeline.queries and not self._state.rows(COLUMNS):
             await self._check_queries()

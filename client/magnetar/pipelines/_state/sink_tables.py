@@ -26,13 +26,12 @@ from magnetar.pipelines._state.outbox import PLACEHOLDER, confirm, last_number
 from magnetar.pipelines._state.step_records import stored_definitions
 from magnetar.pipelines._state.store import (
     FILLED_AFTER,
-    PIPELINE,
-    RESET_FROM,
     RESULTS,
     RUNNING,
     STAGED,
     PipelineState,
     names_in,
+    repeats_rows,
 )
 from magnetar.pipelines.pipeline import Pipeline
 from magnetar.pipelines.sinks import Conflict, SinkRejected, SinkUnavailable
@@ -62,11 +61,12 @@ async def look_at_tables(
     """
     without_rows, lost = set[str](), set[str]()
     requested = {step.target for step in pipeline.steps if step.name in rebuild}
-    is_repeating = state.rows(PIPELINE).get(RESET_FROM, StateRow(b"later")).value != b"later"
     for name, sink in pipeline.sinks.items():
         is_keyed, find = needs_table(pipeline, name), getattr(sink, "_contents", None)
-        options = _no_rebuild(step for step in pipeline.steps if step.target == name and step.name not in accepted)
-        must_be_empty = is_repeating and not is_keyed and bool(options)
+        options = no_rebuild_options(
+            step for step in pipeline.steps if step.target == name and step.name not in accepted
+        )
+        must_be_empty = repeats_rows(state) and not is_keyed and bool(options)
         if not last_number(state, name) or not (is_keyed or must_be_empty or name in requested):
             continue
         writer = f"{pipeline.name}.{names_in(state, pipeline.name)[0]}"
@@ -144,7 +144,7 @@ def _has_rows(state: PipelineState, sink: str, stored: int) -> bool:
     return published > absent or _ends_with_row(state, sink, stored)
 
 
-def _no_rebuild(steps: Iterable[EachStep | SqlStep]) -> str:
+def no_rebuild_options(steps: Iterable[EachStep | SqlStep]) -> str:
     return " ".join(f"--no-rebuild {step.name}" for step in steps)
 
 
@@ -192,11 +192,10 @@ class TableWatch:
     def found(self, contents: Contents) -> None:
         """Raises NeedsRebuild if the table is lost, and reports a missing table without a key."""
         if self.is_lost(contents):
-            raise NeedsRebuild(
-                f"{self._sink} was dropped after result {self._stored}: restart the pipeline"
-                if contents is Contents.MISSING
-                else f"{self._sink} is empty again: restart the pipeline, or allow that with {_no_rebuild(self._steps)}"
-            )
+            if contents is Contents.MISSING:
+                raise NeedsRebuild(f"{self._sink} was dropped after result {self._stored}: restart the pipeline")
+            options = no_rebuild_options(self._steps)
+            raise NeedsRebuild(f"{self._sink} is empty again: restart the pipeline, or allow that with {options}")
         if contents is Contents.MISSING:
             self.check_gap(0, self._stored, contents)
 
@@ -210,7 +209,7 @@ class TableWatch:
                 raise NeedsRebuild(f"{problem}: restart the pipeline")
             raise SinkRejected(
                 f"{problem}, because it was restored or replaced: empty the table, which the next start then rebuilds, "
-                f"or keep its outdated rows with {_no_rebuild(self._steps)}"
+                f"or keep its outdated rows with {no_rebuild_options(self._steps)}"
             )
         self._reported, options = known, " ".join(f"--rebuild {step.name}" for step in self._steps)
         self._report(

@@ -302,6 +302,11 @@ def generation_in(state: PipelineState) -> int:
     return int(state.rows(PIPELINE)["generation"].value)
 
 
+def repeats_rows(state: PipelineState) -> bool:
+    """Returns whether the next start follows a reset that has returned to processed rows."""
+    return state.rows(PIPELINE).get(RESET_FROM, StateRow(b"later")).value != b"later"
+
+
 def names_in(state: PipelineState, pipeline: str) -> tuple[str, str]:
     """Returns the pipeline's `life` (the random id of its state) and the name of its subscription on input topics."""
     life = state.rows(PIPELINE)["life"].value.decode()

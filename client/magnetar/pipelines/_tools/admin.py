@@ -25,6 +25,8 @@ from magnetar.client import (
 )
 from magnetar.client._tooling.admin import create_local_subscription
 from magnetar.client._tooling.values import checked_name, full_topic
+from magnetar.client.message import to_microseconds
+from magnetar.client.positions import parsed_position
 from magnetar.pipelines._model.event_time import closed_at
 from magnetar.pipelines._state.changelog import NAMESPACE, RUN, is_running, state_topic
 from magnetar.pipelines._state.changelog_tail import NewestCommit, newest_commit
@@ -39,6 +41,7 @@ from magnetar.pipelines._state.store import (
     PipelineState,
     generation_in,
     names_in,
+    repeats_rows,
     targets_unavailable,
     topics_in,
 )
@@ -210,11 +213,13 @@ async def _direction(client: Client, name: str, state: PipelineState, start: Pos
     """Returns the value of RESET_FROM for a reset of this state."""
     if start == EARLIEST:
         return StateRow(b"earliest")
-    if state.rows(PIPELINE).get(RESET_FROM, StateRow(b"later")).value != b"later" and start != LATEST:
+    if repeats_rows(state) and start != LATEST:
         return StateRow(b"earlier")  # The former reset has deleted the positions.
     for topic in {*topics_in(state)} - {*topics_in(state, "tables")}:
         with suppress(TopicNotFound, SubscriptionNotFound):
-            positions = positions_in(state, topic)
+            # After a restore, later rows can have the offsets of processed ones.
+            time_us = to_microseconds(at) if isinstance(at := parsed_position(start), datetime) else 0
+            positions = {id: one for id, one in positions_in(state, topic).items() if not 0 < one.time < time_us}
             cursors = await client.admin.subscriptions.seek(topic, names_in(state, name)[1], start, dry_run=True)
             if any(one.shard in positions and one.floor < positions[one.shard].next for one in cursors):
                 return StateRow(b"earlier")

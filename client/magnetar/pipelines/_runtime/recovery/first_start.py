@@ -7,10 +7,13 @@ from magnetar.client import EARLIEST, LATEST, Client, InvalidArgument, NotAuthor
 from magnetar.client._tooling.consumers import is_geo_copy
 from magnetar.pipelines._model.steps import EachStep, SqlStep
 from magnetar.pipelines._runtime.chains.upstream import upstream
+from magnetar.pipelines._runtime.compacted_topics import compacted
 from magnetar.pipelines._runtime.run_state import RunOptions
 from magnetar.pipelines._state.checkpoint import StateRow
+from magnetar.pipelines._state.outbox import last_number
 from magnetar.pipelines._state.processed_rows import has_lost_beginning
-from magnetar.pipelines._state.store import GEO_TERMS, PIPELINE, RESET_FROM, PipelineState, topics_in
+from magnetar.pipelines._state.sink_tables import no_rebuild_options
+from magnetar.pipelines._state.store import GEO_TERMS, PIPELINE, RESET_FROM, PipelineState, repeats_rows, topics_in
 from magnetar.pipelines.pipeline import Pipeline
 
 FIRST_TERM_MAX = 2
@@ -30,13 +33,31 @@ async def check_beginnings(client: Client, pipeline: Pipeline, state: PipelineSt
                 )
 
 
+async def check_reset(client: Client, pipeline: Pipeline, state: PipelineState, options: RunOptions) -> None:
+    """Raises InvalidArgument if a reset would append results to a topic that has them. `sink_tables.py` checks tables.
+
+    Later steps skip the former results of the pipeline's own topics, and compaction replaces results with keys.
+    """
+    for step in _appending(pipeline, options) if repeats_rows(state) else ():
+        if (topic := step.target) is None or topic in (*pipeline.sinks, *pipeline._own_topics):
+            continue
+        with suppress(TopicNotFound):
+            shards = (await client.admin.topics.describe(topic)).shards if last_number(state, topic) else ()
+            has_results = any(one.end_offset > one.start_offset or not one.end_known for one in shards)
+            if has_results and not await compacted(client, [topic]):
+                raise InvalidArgument(
+                    f"after the reset, {topic} would have its results twice: write to a new topic, or publish them "
+                    f"again with --no-rebuild {step.name}"
+                )
+
+
 async def check_other_cluster(client: Client, pipeline: Pipeline, state: PipelineState, options: RunOptions) -> None:
     """Raises InvalidArgument if the pipeline may have appended results for its unread rows in another cluster.
 
     The state is not replicated. It notes the term of each input's namespace while this cluster is its primary, so a
     later term shows that the other cluster was the primary in between.
     """
-    appending = [step for step in pipeline.steps if _appends(pipeline, step) and step.name not in options.no_rebuild]
+    appending = _appending(pipeline, options)
     inputs = upstream(pipeline, (topic for step in appending for topic in step.topics)) - {*pipeline._own_topics}
     is_first, is_replicated_from = not state.rows(PIPELINE), False
     for namespace in sorted(_namespaces(pipeline.topics)):
@@ -50,7 +71,7 @@ async def check_other_cluster(client: Client, pipeline: Pipeline, state: Pipelin
                 raise InvalidArgument(
                     f"{geo.peer} has been the primary of {namespace} since the pipeline last started in this cluster, "
                     f"so it may repeat results: if it ran there, run `magnetar pipelines reset {pipeline.name} --from` "
-                    f"with the time at which it stopped, and otherwise pass {_no_rebuild(appending)}"
+                    f"with the time at which it stopped, and otherwise pass {no_rebuild_options(appending)}"
                 )
             state.put(GEO_TERMS, namespace, term)
     if is_first and options.start is None and (is_replicated_from or await _have_copies(client, inputs)):
@@ -73,15 +94,12 @@ def _namespaces(topics: Iterable[str]) -> set[str]:
     return {topic.rpartition("/")[0] for topic in topics}
 
 
-def _no_rebuild(steps: Iterable[EachStep | SqlStep]) -> str:
-    return " ".join(f"--no-rebuild {step.name}" for step in steps)
-
-
 def _combines_rows(step: EachStep | SqlStep) -> bool:
     return step.takes_state if isinstance(step, EachStep) else step.is_running or bool(step.every_us)
 
 
-def _appends(pipeline: Pipeline, step: EachStep | SqlStep) -> bool:
-    """Returns whether handling a row again repeats a result, or the effects of a function without a target."""
-    sink = pipeline.sinks.get(step.target or "")
-    return not (isinstance(step, SqlStep) and step.is_changing) and (sink is None or sink.key is None)
+def _appending(pipeline: Pipeline, options: RunOptions) -> list[EachStep | SqlStep]:
+    """Returns the steps that repeat a result or an effect if they get a row again, unless the operator allows that."""
+    keyed = {name for name, sink in pipeline.sinks.items() if sink.key is not None}
+    steps = (step for step in pipeline.steps if step.target not in keyed and step.name not in options.no_rebuild)
+    return [step for step in steps if not (isinstance(step, SqlStep) and step.is_changing)]

@@ -72,6 +72,6 @@ def _remedy(pipeline: Pipeline, steps: Sequence[SqlStep]) -> str:
         return f"empty {' and '.join(tables)}, and run it once with {options}"
     emptying = f"empty {' and '.join(pipeline.sinks)}, and " if pipeline.sinks else ""
     return (
-        f"{emptying}run `magnetar pipelines reset {pipeline.name} --from earliest`, after which topics get all their "
-        "results again"
+        f"{emptying}run `magnetar pipelines reset {pipeline.name} --from earliest`, after which topics can get all "
+        "their results again"
     )
