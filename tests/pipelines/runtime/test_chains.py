@@ -70,7 +70,9 @@ async def test_a_join_waits_for_the_steps_that_feed_its_table(client, from_table
     name = f"wait{from_table:d}"
     for topic, rows in ((f"{name}_signups", USERS), (name, ORDERS)):
         await client.admin.topics.create(topic, shards=3)
-        await send(client, topic, rows)
+        await send(client, topic, rows[:100])
+        await client.admin.topics.split(topic, (await client.admin.topics.describe(topic)).shards[0].shard)
+        await send(client, topic, rows[100:])
     await run(client, naming(name, from_table=from_table))
     assert await read(client, f"{name}_out") == NAMED
 

@@ -181,14 +181,13 @@ async def test_a_running_pipeline_fills_a_dropped_table_and_an_emptied_one(shop,
     assert table.rows() == [("a", 4), ("b", 7), ("c", 6)]
 
 
-async def test_a_restored_table_stops_the_run_until_it_is_emptied(shop, tmp_path):
+async def test_a_restored_table_stops_the_run_until_it_is_emptied(shop):
     table = shop.table()
     await shop.run(pipeline := shop.pipeline(f"{TOTALS} HAVING sum(price) < 9", table.sink()))
-    [file] = tmp_path.rglob("*.duckdb")
-    backup = file.read_bytes()
+    backup = table.path.read_bytes()
     await shop.order(("b", 5), ("c", 2))
     await shop.run(pipeline)
-    file.write_bytes(backup)
+    table.path.write_bytes(backup)
     for options in ({}, {"rebuild": ["step"]}):
         with pytest.raises(SinkRejected, match="restored or replaced: empty the table"):
             await shop.run(pipeline, **options)
@@ -445,8 +444,9 @@ async def test_a_function_is_called_again_only_on_request(shop):
 
     await shop.run(pipeline)
     table.drop()
-    await shop.run(pipeline)
-    assert (shop.said("run the pipeline with --rebuild newest"), calls.total()) == (1, 3)
+    with pytest.raises(InvalidArgument, match="write all results with --rebuild newest"):
+        await shop.run(pipeline)
+    assert calls.total() == 3
     await shop.run(pipeline, rebuild=["newest"])
     assert table.rows() == [("a", 1), ("b", 7)]
 
