@@ -77,7 +77,7 @@ def policy_advice(topic: str, reset_settings: Mapping[str, str | None]) -> str:
     command = f"magnetar topics policy {topic}"
     for name, value in reset_settings.items():
         command += f" --unset {option_name(name)}" if value is None else f" --{option_name(name)} {value}"
-    if "compact" in (reset_settings.get("cleanup") or ""):
+    if reset_settings:  # Each of them can drop messages, which the command asks about.
         command += " --yes"
     names = ", ".join(map(option_name, reset_settings))
     if not names:
