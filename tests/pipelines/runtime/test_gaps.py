@@ -5,19 +5,19 @@ from types import SimpleNamespace
 import pytest
 
 from magnetar.broker.stats import offset_causes
-from magnetar.managed_log.segments.cache import StoredEntry
 from magnetar.managed_log.segments.gaps import CompactedEntry
+from magnetar.managed_log.segments.stored_entry import StoredEntry
 from magnetar.pipelines._runtime.recovery.gaps import missing_in
 from magnetar.v1 import admin_pb2 as pb
 from magnetar.v1.common_pb2 import Range
 
 CAUSES = [
-    (range(2), pb.OFFSET_CAUSE_TRIMMED),
-    (range(2, 5), pb.OFFSET_CAUSE_STORED),
-    (range(5, 6), pb.OFFSET_CAUSE_ABORTED),
-    (range(6, 7), pb.OFFSET_CAUSE_COMPACTED),
-    (range(7, 8), pb.OFFSET_CAUSE_REPUBLISHED),
-    (range(8, 12), pb.OFFSET_CAUSE_LOST),
+    (range(2), "trimmed"),
+    (range(2, 5), "stored"),
+    (range(5, 6), "aborted"),
+    (range(6, 7), "compacted"),
+    (range(7, 8), "republished"),
+    (range(8, 12), "lost"),
 ]
 
 

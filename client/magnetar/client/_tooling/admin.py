@@ -25,8 +25,6 @@ from magnetar.client.message_id import MessageId
 from magnetar.client.positions import Position
 from magnetar.v1.access_pb2 import WhoAmIRequest, WhoAmIResponse
 from magnetar.v1.admin_pb2 import (
-    OFFSET_CAUSE_ABORTED,
-    OFFSET_CAUSE_STORED,
     DescribeSubscriptionRequest,
     DescribeSubscriptionResponse,
     OffsetCause,
@@ -67,6 +65,7 @@ __all__ = [
 ]
 
 GAPS_MAX = 1_000
+_CAUSES = {number: name.removeprefix("OFFSET_CAUSE_").lower() for name, number in OffsetCause.items()}
 
 
 async def create_on_first_use(client: Client, topic: str) -> None:
@@ -150,15 +149,15 @@ async def aborted_ranges(
 
 async def offset_causes(
     client: Client, topic: str, subscription: str, shard: int, gaps: Sequence[range], *, counts_stored: bool = False
-) -> list[tuple[range, OffsetCause]]:
+) -> list[tuple[range, str]]:
     """Returns the causes of these ascending ranges of offsets, as far as the shard's owner knows them.
 
     Args:
         counts_stored: Whether the owner keeps reading after it has found stored messages. Otherwise only the aborted
             ones among the later offsets are returned, as they are by a broker of release 0.6.0.
     """
-    found, gaps = list[tuple[range, OffsetCause]](), [gap for gap in gaps if gap]
-    while gaps and (counts_stored or all(cause != OFFSET_CAUSE_STORED for _, cause in found)):
+    found, gaps = list[tuple[range, str]](), [gap for gap in gaps if gap]
+    while gaps and (counts_stored or all(cause != "stored" for _, cause in found)):
         some = [Range(start=gap.start, end=gap.stop) for gap in gaps[:GAPS_MAX]]
         among = OffsetRange(shard_id=shard, first_offset=some[0].start, end_offset=some[-1].end)
         request = DescribeSubscriptionRequest(
@@ -167,10 +166,12 @@ async def offset_causes(
         page = await client.admin.subscriptions._ask("DescribeSubscription", request, DescribeSubscriptionResponse)
         if (end := page.offset_causes.explained_to) <= gaps[0].start:
             break
-        found += ((range(one.start, one.end), one.cause) for one in page.offset_causes.ranges)
+        found += (
+            (range(one.start, one.end), _CAUSES[one.cause]) for one in page.offset_causes.ranges if one.cause in _CAUSES
+        )
         gaps = [range(max(gap.start, end), gap.stop) for gap in gaps if gap.stop > end]
     rest = await aborted_ranges(client, topic, subscription, shard, range(gaps[0].start, gaps[-1].stop)) if gaps else []
-    return found + [(one, OFFSET_CAUSE_ABORTED) for one in rest]
+    return found + [(one, "aborted") for one in rest]
 
 
 async def first_unacknowledged(

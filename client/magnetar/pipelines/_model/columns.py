@@ -386,7 +386,7 @@ def _one_by_one(
 
 def misfits(columns: TopicColumns, row: InputRow) -> dict[str, str]:
     """Returns the reason for each field of a row that does not fit. It is empty if the row cannot be read."""
-    found = {}
+    found: dict[str, str] = {}
     with suppress(ValueError):
         for name, value in _reader(columns)(object_of(row.payload)).items():
             if name in columns.types:

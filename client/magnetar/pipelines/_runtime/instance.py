@@ -26,11 +26,11 @@ from magnetar.pipelines._runtime.chains.catching_up import CatchUp
 from magnetar.pipelines._runtime.chains.own_topics import skip_former_results
 from magnetar.pipelines._runtime.compacted_topics import InputKinds, compacted, create_targets
 from magnetar.pipelines._runtime.edits.edit import Edit
+from magnetar.pipelines._runtime.edits.first_start import check_beginnings, check_other_cluster, check_reset
 from magnetar.pipelines._runtime.edits.stored_input import StoredInput
 from magnetar.pipelines._runtime.missing_topics import find_missing_topics
 from magnetar.pipelines._runtime.outage_monitor import OutageMonitor
 from magnetar.pipelines._runtime.publishing import Publishing
-from magnetar.pipelines._runtime.recovery.first_start import check_beginnings, check_other_cluster, check_reset
 from magnetar.pipelines._runtime.recovery.replaced_topics import ReplacedTopics
 from magnetar.pipelines._runtime.recovery.skipped_rows import SKIPPED, SkippedRows
 from magnetar.pipelines._runtime.removed_steps import (

@@ -17,12 +17,12 @@ from magnetar.pipelines._model.event_time import SECOND_US, closed_at
 from magnetar.pipelines._model.functions import FunctionState, InputRow, StepFailed, StepResult, call
 from magnetar.pipelines._model.steps import EachStep, SqlStep
 from magnetar.pipelines._model.topic_schema import NO_RULES, Shape, TopicSchema
-from magnetar.pipelines._runtime.chains.upstream import deferred_joins
 from magnetar.pipelines._runtime.debezium_rows import DebeziumRows, is_notice
 from magnetar.pipelines._runtime.mirrored_rows import MirroredRows
 from magnetar.pipelines._runtime.replaced_rows import ReplacedRows
 from magnetar.pipelines._runtime.restores import offsets_reused
 from magnetar.pipelines._runtime.rows import ReceivedRows, of_one_batch, row_of
+from magnetar.pipelines._runtime.upstream import deferred_joins
 from magnetar.pipelines._state.checkpoint import StateRow
 from magnetar.pipelines._state.counters import DEAD_LETTERS, LATE_ROWS, MISSING_ROWS, counted
 from magnetar.pipelines._state.deferred_rows import defer, first_deferred, pass_deferred

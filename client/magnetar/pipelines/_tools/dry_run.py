@@ -10,7 +10,7 @@ from magnetar.client.errors import InvalidArgument
 from magnetar.pipelines._model.functions import FunctionState, InputRow, StepFailed, StepResult, call
 from magnetar.pipelines._model.steps import EachStep
 from magnetar.pipelines._model.topic_schema import NO_SCHEMA, TopicSchema
-from magnetar.pipelines._runtime.chains.upstream import deferred_joins
+from magnetar.pipelines._runtime.upstream import deferred_joins
 from magnetar.pipelines._state.result_columns import ResultColumns
 from magnetar.pipelines._state.store import PipelineState
 from magnetar.pipelines.pipeline import Pipeline

@@ -5,8 +5,8 @@ from contextlib import aclosing, suppress
 
 from magnetar.managed_log.errors import OffsetTrimmed
 from magnetar.managed_log.log import ManagedLog
-from magnetar.managed_log.segments.cache import StoredEntry
 from magnetar.managed_log.segments.gaps import CompactedEntry
+from magnetar.managed_log.segments.stored_entry import StoredEntry
 from magnetar.v1 import admin_pb2 as pb
 from magnetar.v1 import common_pb2
 from magnetar.wire import selection

@@ -25,7 +25,6 @@ from magnetar.client import Message
 from magnetar.pipelines._model.event_time import SECOND_US
 from magnetar.pipelines._model.functions import InputRow
 from magnetar.pipelines._model.steps import SqlStep
-from magnetar.pipelines._runtime.chains.upstream import deferred_joins, upstream
 from magnetar.pipelines._runtime.edits.stored_input import StoredInput
 from magnetar.pipelines._runtime.end_offsets import TopicShard
 from magnetar.pipelines._runtime.publishing import Publishing
@@ -33,6 +32,7 @@ from magnetar.pipelines._runtime.rows import by_batch
 from magnetar.pipelines._runtime.run_state import RunOptions
 from magnetar.pipelines._runtime.sources import PipelineSources
 from magnetar.pipelines._runtime.steps import StepsOfRun
+from magnetar.pipelines._runtime.upstream import deferred_joins, upstream
 from magnetar.pipelines._state.deferred_rows import deferred_offsets, steps_with_deferred_rows
 from magnetar.pipelines._state.store import PipelineState
 from magnetar.pipelines.pipeline import Pipeline

@@ -7,11 +7,10 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from magnetar.pipelines._state.progress import count_within
-from magnetar.v1 import admin_pb2 as pb
 
-type Causes = Sequence[tuple[range, pb.OffsetCause]]
+type Causes = Sequence[tuple[range, str]]
 
-_NO_LOSS = {pb.OFFSET_CAUSE_ABORTED, pb.OFFSET_CAUSE_COMPACTED, pb.OFFSET_CAUSE_REPUBLISHED}
+_NO_LOSS = {"aborted", "compacted", "republished"}
 
 
 class Missing(NamedTuple):
@@ -34,8 +33,8 @@ def missing_in(gap: range, causes: Causes, *, is_sparse: bool, trims_superseded:
             looked, are then taken for superseded messages.
         trims_superseded: Whether the shard deletes its first messages only after later ones have superseded them.
     """
-    lost = {pb.OFFSET_CAUSE_LOST} if trims_superseded else {pb.OFFSET_CAUSE_LOST, pb.OFFSET_CAUSE_TRIMMED}
+    lost = {"lost"} if trims_superseded else {"lost", "trimmed"}
     gone = count_within([offsets for offsets, cause in causes if cause in lost], gap)
-    stored = count_within([offsets for offsets, cause in causes if cause == pb.OFFSET_CAUSE_STORED], gap)
+    stored = count_within([offsets for offsets, cause in causes if cause == "stored"], gap)
     unexplained = 0 if is_sparse else len(gap) - count_within([offsets for offsets, _ in causes], gap)
     return Missing(gone + stored + unexplained, bool(gone))

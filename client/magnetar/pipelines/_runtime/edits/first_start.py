@@ -6,9 +6,9 @@ from contextlib import suppress
 from magnetar.client import EARLIEST, LATEST, Client, InvalidArgument, NotAuthorized, OperationRefused, TopicNotFound
 from magnetar.client._tooling.consumers import is_geo_copy
 from magnetar.pipelines._model.steps import EachStep, SqlStep
-from magnetar.pipelines._runtime.chains.upstream import upstream
 from magnetar.pipelines._runtime.compacted_topics import compacted
 from magnetar.pipelines._runtime.run_state import RunOptions
+from magnetar.pipelines._runtime.upstream import upstream
 from magnetar.pipelines._state.checkpoint import StateRow
 from magnetar.pipelines._state.outbox import last_number
 from magnetar.pipelines._state.processed_rows import has_lost_beginning
