@@ -21,6 +21,9 @@ REMOVED: dict[str, str] = {
     "*.payload_differs": "Catch `IdempotencyKeyReused`, whose `first_id` is the id that `send` returned",
     "*.OrderRefused*": "Write `OperationRefused`, which was another name of the same class",
     "*.sql(strict)": "Remove the argument, because a value that does not fit its column now stops the run",
+    "*.sql(append_only)": "Remove the argument, and declare the topic with `stream()`",
+    "*.sql(keep_key)": "Remove the argument, because results keep the keys of their messages by default",
+    "*.sql(unmatched)": "Remove the argument, because a row of a table that no longer matches is always deleted",
     "*(catch_up)": "Remove the argument, because a missed periodic message is always published",
     "*.run(await_returned)": "Return None from a handler whose work should outlive the message",
     "*.run(await_threads)": "Make long handlers stop by themselves, or set `ack_timeout`",
@@ -40,6 +43,7 @@ EDITS: list[Edit] = [
         'cron="* * * * *", timezone="Europe/Berlin"',
         "Remove `catch_up`. A new name waits for its next time",
     ),
+    Edit("docs/pipelines/keys.md", "keep_key=True, ", "", "Remove `keep_key`, which is the default"),
     Edit(
         "docs/clients/idempotency.md",
         "```sh\nmagnetar topics policy bills --strict-idempotency on | grep strict\n```\n\n"
