@@ -59,6 +59,19 @@ class _Shard:
         span = self.spans[at] if at >= self.head else None
         return span if span is not None and span.bounds[-1] > offset else None
 
+    def collect(self, offset: int, max_bytes: int, found: list[Span]) -> int:
+        """Appends the consecutive entries from the offset on to `found`, and returns what is left of `max_bytes`."""
+        spans, at = self.spans, bisect_right(self.first_offsets, offset, self.head) - 1
+        for span in map(spans.__getitem__, range(at, len(spans))) if at >= self.head else ():
+            if span is None or max_bytes <= 0 or not span.bounds[0] <= offset < span.bounds[-1]:
+                break
+            part = span if span.bounds[0] == offset and span.size_bytes < max_bytes else span.part(offset, max_bytes)
+            if found and part.bounds[0] != offset:  # The archive may divide the same offsets into other entries.
+                break
+            found.append(part)
+            offset, max_bytes = part.bounds[-1], max_bytes - part.size_bytes
+        return max_bytes
+
     def insert(self, span: Span) -> list[int]:
         """Inserts a span that lies within no other, and returns the first offsets of those that lie within it."""
         first_offset, end_offset = span.bounds[0], span.bounds[-1]
@@ -166,13 +179,9 @@ class ReadCache:
     def get(self, shard_id: int, offset: int, max_bytes: int) -> Span | None:
         """Returns the entries from the one that holds the offset until `max_bytes` is reached, or None on a miss."""
         found: list[Span] = []
-        while max_bytes > 0 and (span := self._covering(shard_id, offset)) is not None:
-            part = span.part(offset, max_bytes)
-            if found and part.bounds[0] != offset:  # The archive may divide the same offsets into other entries.
-                break
-            found.append(part)
-            offset = part.bounds[-1]
-            max_bytes -= part.size_bytes
+        for region in (self._tail, self._catch_up, self._tail):
+            if (shard := region.shards.get(shard_id)) is not None:
+                max_bytes = shard.collect(found[-1].end_offset if found else offset, max_bytes, found)
         if not found:
             self.misses += 1
             self._note_catching_up(shard_id)
@@ -181,11 +190,7 @@ class ReadCache:
         return found[0].followed_by(found[1:]) if len(found) > 1 else found[0]
 
     def has(self, shard_id: int, offset: int) -> bool:
-        return self._covering(shard_id, offset) is not None
-
-    def _covering(self, shard_id: int, offset: int) -> Span | None:
-        span = self._tail.covering(shard_id, offset)
-        return self._catch_up.covering(shard_id, offset) if span is None else span
+        return bool(self._tail.covering(shard_id, offset) or self._catch_up.covering(shard_id, offset))
 
     def forget(self, shard_id: int) -> None:
         self._tail.forget(shard_id)

@@ -51,13 +51,14 @@ class Span(Sequence[StoredEntry]):
         times: The publish time of each row in microseconds.
     """
 
-    __slots__ = ("_totals", "batches", "bounds", "notes", "times")
+    __slots__ = ("_totals", "batches", "bounds", "notes", "size_bytes", "times")
 
     def __init__(self, bounds: list[int], batches: list[bytes | memoryview], times: list[int], notes: list[Note]):
         self.bounds = bounds
         self.batches = batches
         self.times = times
         self.notes = notes
+        self.size_bytes = sum(map(len, batches))
         self._totals: list[int] | None = None
 
     @classmethod
@@ -109,6 +110,7 @@ class Span(Sequence[StoredEntry]):
         self.batches.append(batch)
         self.times.append(time_us)
         self.notes.append(note)
+        self.size_bytes += len(batch)
 
     def followed_by(self, others: Iterable[Span]) -> Span:
         """Returns one span with the entries of all. Raises MalformedEntry unless they are consecutive."""
@@ -123,6 +125,7 @@ class Span(Sequence[StoredEntry]):
             joined.batches += span.batches
             joined.times += span.times
             joined.notes += span.notes
+            joined.size_bytes += span.size_bytes
         return joined
 
     # --- as columns ---
@@ -134,10 +137,6 @@ class Span(Sequence[StoredEntry]):
     @property
     def end_offset(self) -> int:
         return self.bounds[-1]
-
-    @property
-    def size_bytes(self) -> int:
-        return sum(map(len, self.batches)) if self._totals is None else self._totals[-1]
 
     @property
     def totals(self) -> list[int]:
@@ -169,7 +168,7 @@ class Span(Sequence[StoredEntry]):
         notes, start, rows = self.notes, self.row_at(offset), len(self.notes)
         if start == rows:
             return EMPTY
-        if rows == 1:
+        if rows == 1 or (not start and self.size_bytes < max_bytes):
             return self
         while not notes[start].begins_entry:
             start -= 1
