@@ -1829,7 +1829,7 @@ class CutPart(_message.Message):
     def __init__(self, shard_id: _Optional[int] = ..., first_slot: _Optional[int] = ..., last_slot: _Optional[int] = ..., share: _Optional[float] = ...) -> None: ...
 
 class InheritKeysRequest(_message.Message):
-    __slots__ = ("topic", "shard_id", "passed_on", "first_slot", "last_slot", "skipped_chunks", "is_stored")
+    __slots__ = ("topic", "shard_id", "passed_on", "first_slot", "last_slot", "skipped_chunks", "is_stored", "cancelled_in", "cancelled")
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     SHARD_ID_FIELD_NUMBER: _ClassVar[int]
     PASSED_ON_FIELD_NUMBER: _ClassVar[int]
@@ -1837,6 +1837,8 @@ class InheritKeysRequest(_message.Message):
     LAST_SLOT_FIELD_NUMBER: _ClassVar[int]
     SKIPPED_CHUNKS_FIELD_NUMBER: _ClassVar[int]
     IS_STORED_FIELD_NUMBER: _ClassVar[int]
+    CANCELLED_IN_FIELD_NUMBER: _ClassVar[int]
+    CANCELLED_FIELD_NUMBER: _ClassVar[int]
     topic: str
     shard_id: int
     passed_on: bool
@@ -1844,7 +1846,9 @@ class InheritKeysRequest(_message.Message):
     last_slot: int
     skipped_chunks: int
     is_stored: bool
-    def __init__(self, topic: _Optional[str] = ..., shard_id: _Optional[int] = ..., passed_on: bool = ..., first_slot: _Optional[int] = ..., last_slot: _Optional[int] = ..., skipped_chunks: _Optional[int] = ..., is_stored: bool = ...) -> None: ...
+    cancelled_in: int
+    cancelled: bytes
+    def __init__(self, topic: _Optional[str] = ..., shard_id: _Optional[int] = ..., passed_on: bool = ..., first_slot: _Optional[int] = ..., last_slot: _Optional[int] = ..., skipped_chunks: _Optional[int] = ..., is_stored: bool = ..., cancelled_in: _Optional[int] = ..., cancelled: _Optional[bytes] = ...) -> None: ...
 
 class InheritKeysResponse(_message.Message):
     __slots__ = ("chunks",)

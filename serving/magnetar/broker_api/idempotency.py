@@ -7,8 +7,8 @@
 3. A child fetches the keys of its slots from its sealed parents, stores them, and then tells the parents so. A parent
    keeps its keys, and is not retired, until all its children have done that or the keys have left the window. A parent
    that is missing from the layout therefore has nothing to fetch.
-4. The key of a scheduled message is durably marked before the message is cancelled. The cursor cannot tell a
-   cancelled message from a published one, so a repeat would be confirmed.
+4. The key of a scheduled message is durably marked before the message is cancelled, also in the shards that have
+   inherited it. The cursor cannot tell a cancelled message from a published one, so a repeat would be confirmed.
 
 A shard that has never seen an idempotency key has neither a table nor a task.
 """

@@ -161,12 +161,16 @@ async def test_a_redelivered_handler_whose_payload_has_a_timestamp_gets_the_firs
     assert len(await stored(client)) == 1
 
 
-async def test_a_cancelled_message_cannot_be_scheduled_again_under_its_key(cluster, broker, client):
+@pytest.mark.parametrize("is_split", [False, True])
+async def test_a_cancelled_message_cannot_be_scheduled_again_under_its_key(cluster, broker, client, is_split):
     async def schedule(through, name):
         async with through.producer(TOPIC) as producer:
             return await producer.send(b"remind", idempotency_key=name, deliver_after=3600)
 
     cancelled, kept = [await schedule(client, name) for name in "ab"]
+    if is_split:
+        await client.admin.topics.split(f"{TOPIC}.later", cancelled.shard)
+        assert await schedule(client, "a") == cancelled
     async with client.producer(TOPIC) as producer:
         assert await producer.cancel(cancelled)
     for name in ("second", "third"):

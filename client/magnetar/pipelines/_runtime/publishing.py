@@ -222,7 +222,7 @@ class Publishing:
 
     async def _publish_to(self, target: str, results: Sequence[tuple[int, StateRow]]) -> None:
         if target not in self._producers:
-            producer = self._client.producer(target, name=self._writer)
+            producer = self._client.producer(target, name=self._writer, sequence_gaps=True)
             self._producers[target] = await self._stack.enter_async_context(producer)
             # The stack unwinds in reverse, so sending is cancelled before the producer closes.
             self._stack.push_async_callback(self._cancel)

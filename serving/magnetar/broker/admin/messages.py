@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Iterator
 from copy import copy
 from functools import partial
 
-from magnetar.broker.admin.cancelled_keys import waiting_among
+from magnetar.broker.admin.cancelled_keys import mark_in_descendants, waiting_among
 from magnetar.broker.geo.service import GeoReplication
 from magnetar.broker.geo.unsent_ids import check_arrived
 from magnetar.broker.stats.group_reports import GroupReports
@@ -189,6 +189,8 @@ class MessageAdmin:
     async def _mark_keys(self, shard: ServedShard, part: pb.SkipMessagesRequest) -> None:
         if SchedulerTask in shard.work and (offsets := waiting_among(shard, part)):
             await mark_cancelled(shard, shard.shard_id, offsets)
+            if shard.is_sealed and SAFE_DEFAULTS in self._features:
+                await mark_in_descendants(self._topics, self._owners, shard, offsets)
 
     async def _cancel_moved_copies(self, shard: ServedShard, part: pb.SkipMessagesRequest) -> None:
         """Cancels what an interrupted move has left of one message. The original goes last, so a retry finds it."""

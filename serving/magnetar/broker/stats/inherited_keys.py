@@ -2,12 +2,15 @@
 
 from functools import partial
 
+from pyroaring import BitMap64
+
 from magnetar.broker.stats.shard_owners import ShardOwners
-from magnetar.broker_api.idempotency import respond_to_child
+from magnetar.broker_api.idempotency import mark_cancelled, respond_to_child
 from magnetar.catalog.errors import topic_name
 from magnetar.node.authorization import Rule
 from magnetar.node.declarations import Changes, rpc
 from magnetar.node.rpc import Context
+from magnetar.shard.shard import ServedShard
 from magnetar.v1 import admin_pb2 as pb
 
 
@@ -22,5 +25,12 @@ class InheritedKeys:
 
     @rpc("InheritKeys", needs=Rule.BROKERS, changes=Changes.ROUTINE)
     async def inherit_keys(self, request: pb.InheritKeysRequest, _context: Context) -> pb.InheritKeysResponse:
-        parent = await self._owners.find_here(topic_name(request.topic), request.shard_id)
-        return await respond_to_child(request, parent)
+        return await respond(request, await self._owners.find_here(topic_name(request.topic), request.shard_id))
+
+
+async def respond(request: pb.InheritKeysRequest, shard: ServedShard) -> pb.InheritKeysResponse:
+    """Responds to a child, or to an ancestor whose messages are cancelled. Raises RpcError or LogReleased."""
+    if not request.cancelled_in:
+        return await respond_to_child(request, shard)
+    await mark_cancelled(shard, request.cancelled_in, BitMap64.deserialize(request.cancelled))
+    return pb.InheritKeysResponse()
