@@ -65,9 +65,12 @@ class OldShard:
         ends = (source.segment.end_offset for source in self._sources)
         self.end_offset = max([self.start_offset, self.past.closed_end, *ends])
         try:
-            self.cursors = await self._cursors_at(at_us) if needs_cursors else CursorTable()
+            self.cursors = await self._cursors_at(at_us)  # Without subscriptions, it still has the finished offset.
         except ReadError:
-            self._lose("the positions of the subscriptions are gone, so they would start at the first message", 0)
+            if needs_cursors:
+                self._lose("the positions of the subscriptions are gone, so they would start at the first message", 0)
+            else:
+                self.cursors = CursorTable()
 
     async def select(self, first: int = 0, end: int | None = None) -> None:
         """Limits the copy to the entries and objects with these offsets, and finds what is missing among them."""
