@@ -12,7 +12,6 @@ import json
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
-from decimal import Decimal
 from typing import Any
 from uuid import UUID
 
@@ -320,23 +319,6 @@ def _json_type(type: pa.DataType) -> dict[str, Any]:
         return {"type": ["string", "null"], **own, "sqlType": f"DECIMAL({type.precision},{type.scale})"}
     names, keywords = _JSON_TYPES[type]
     return {"type": [*names, "null"], **keywords}
-
-
-def json_rows(batch: pa.RecordBatch) -> Iterator[dict[str, Any]]:
-    """Yields the rows of a plain table as values for `json_text`. Raises InvalidArgument."""
-    try:
-        rows = batch.to_pylist(maps_as_pydicts="strict")
-    except (KeyError, OverflowError, ValueError) as error:
-        raise InvalidArgument(f"a row has a value that JSON cannot hold: {error}") from None
-    return map(_json_value, rows)
-
-
-def _json_value(value: Any) -> Any:
-    if isinstance(value, dict):
-        return {name: _json_value(one) for name, one in value.items()}
-    if isinstance(value, list):
-        return list(map(_json_value, value))
-    return f"{value:f}" if isinstance(value, Decimal) else value
 
 
 def with_original_types(table: pa.Table, schema: Schema) -> pa.Table:

@@ -3,12 +3,12 @@
 import json
 import warnings
 from contextlib import suppress
-from itertools import batched
+from operator import add
 from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
 
-from magnetar.client import Client, InvalidArgument, MagnetarError, QueueFull, Schema, SchemaMismatch, TopicNotFound
+from magnetar.client import Client, InvalidArgument, MagnetarError, Schema, SchemaMismatch, TopicNotFound
 from magnetar.client._tooling.connections import asyncio_client_of, portal_of
 from magnetar.client._tooling.producers import validate
 from magnetar.client._tooling.schemas import VALUE_SUFFIX
@@ -19,14 +19,13 @@ from magnetar.pipelines._adhoc.frame_input import arrow_table, loses_labels
 from magnetar.pipelines._adhoc.frames import (
     appended,
     guarded_columns,
-    json_rows,
     json_schema,
     original_schema,
     plain_table,
     retyped_columns,
     stored_schema,
 )
-from magnetar.pipelines._model.json_values import json_text, key_text
+from magnetar.pipelines._adhoc.json_rows import json_rows, message_keys
 
 if TYPE_CHECKING:
     from magnetar.client import SubjectDescription, sync
@@ -34,6 +33,9 @@ if TYPE_CHECKING:
 
 BATCH_ROWS = 4096
 REGISTRATIONS_MAX = 4
+
+type _Messages = tuple[list[bytes], list[bytes] | None]
+"""The payloads of some rows without their prefix, and their keys."""
 
 
 def write_table(
@@ -79,29 +81,34 @@ def write_table(
         messages = messages if typed is plain or typed.equals(plain) else _messages(typed, key)
         portal.run(_validate(own, topic, prefix, messages))
         with opened.producer(topic) as producer:
-            for batch in batched(messages, BATCH_ROWS, strict=False):
-                for payload, own_key in batch:
-                    try:
-                        producer.send_nowait(prefix + payload, key=own_key)
-                    except QueueFull:
-                        producer.flush()
-                        producer.send_nowait(prefix + payload, key=own_key)
-                producer.flush()
+            for payloads, keys in messages:
+                producer.send_many([prefix + payload for payload in payloads], keys)
     return len(plain)
 
 
-def _messages(table: pa.Table, key: str | None) -> list[tuple[bytes, str | None]]:
+def _messages(table: pa.Table, key: str | None) -> list[_Messages]:
     """Converts all rows at once, so that none is sent if one is refused. Raises InvalidArgument."""
-    rows = (row for batch in table.to_batches(BATCH_ROWS) for row in json_rows(batch))
-    return [(json_text(row).encode(), None if key is None else key_text(row[key])) for row in rows]
+    messages: list[_Messages] = []
+    for start in range(0, len(table), BATCH_ROWS):
+        payloads, keys = list[bytes](), list[bytes]()
+        for batch in table.slice(start, min(BATCH_ROWS, len(table) - start)).combine_chunks().to_batches():
+            payloads += json_rows(batch)
+            keys += [] if key is None else message_keys(batch[key])
+        messages.append((payloads, keys or None))
+    return messages
 
 
-async def _validate(client: Client, topic: str, prefix: bytes, messages: list[tuple[bytes, str | None]]) -> None:
-    """Raises the error with which the producer would refuse a message, for example for its size."""
+async def _validate(client: Client, topic: str, prefix: bytes, messages: list[_Messages]) -> None:
+    """Raises the error with which the producer would refuse a message.
+
+    Either all messages have a key or none has, so only their sizes differ, and the largest decides.
+    """
     async with client.producer(topic) as producer:
-        for batch in batched(messages, BATCH_ROWS, strict=False):
-            rows = [(prefix + payload, key, None, None, None, None) for payload, key in batch]
-            await validate(producer, rows, is_scheduled=False)
+        for payloads, keys in messages:
+            sizes = list(map(add, map(len, payloads), map(len, keys)) if keys else map(len, payloads))
+            largest = sizes.index(max(sizes))
+            row = prefix + payloads[largest], keys[largest] if keys else None, None, None, None, None
+            await validate(producer, [row], is_scheduled=False)
 
 
 async def _register(
