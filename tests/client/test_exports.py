@@ -134,12 +134,20 @@ def test_both_faces_have_the_same_methods_and_arguments(name: str) -> None:
 def test_both_faces_have_the_same_administration() -> None:
     asynchronous = magnetar.client.connect("localhost:1").admin
     blocking = magnetar.client.sync.connect("localhost:1").admin
-    assert set(vars(asynchronous)) == set(vars(blocking)) == set(ADMIN)
+    assert set(public(asynchronous)) == set(public(blocking)) == set(ADMIN)
     for part in (*ADMIN, "access.tokens"):
         one, other = type(attrgetter(part)(asynchronous)), type(attrgetter(part)(blocking))
         assert set(public(one)) == set(public(other))
         for member, function in public(one).items():
             assert arguments(function) == arguments(getattr(other, member)), member
+
+
+@pytest.mark.process
+def test_listing_topics_imports_no_other_group_of_the_admin_api() -> None:
+    program = "import sys, magnetar.client as c; c.connect('localhost:1').admin.topics; print(*sys.modules)"
+    loaded = subprocess.check_output([sys.executable, "-c", program], text=True).split()
+    rare = ("access", "definitions", "geo", "limits", "rebalance", "redrive", "tier", "transactions")
+    assert [name for name in rare if f"magnetar.client._admin.{name}" in loaded] == []
 
 
 def test_both_faces_connect_alike() -> None:

@@ -17,6 +17,7 @@ import sys
 import tempfile
 import urllib.request
 from collections.abc import Iterator
+from functools import cached_property
 from types import ModuleType
 from typing import Any
 from unittest.mock import MagicMock
@@ -68,9 +69,10 @@ def members(prefix: str, kind: type) -> Iterator[tuple[str, Any]]:
 
 def admin_names(prefix: str, group: object) -> Iterator[tuple[str, Any]]:
     yield from members(prefix, type(group))
-    for name, child in vars(group).items():
+    lazy = [name for name, value in vars(type(group)).items() if isinstance(value, cached_property)]
+    for name in dict.fromkeys([*vars(group), *lazy]):
         if not name.startswith("_"):
-            yield from admin_names(f"{prefix}.{name}", child)
+            yield from admin_names(f"{prefix}.{name}", getattr(group, name))
 
 
 def command_names(command: Any, words: str = "magnetar") -> Iterator[str]:

@@ -8,20 +8,15 @@ import math
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime
-from functools import partial
-from typing import Unpack
+from functools import cached_property, partial
+from typing import TYPE_CHECKING, Unpack
 
-from magnetar.client._admin.access import AccessControl
 from magnetar.client._admin.causes import Cause, causes
 from magnetar.client._admin.compaction import CompactionCalls
 from magnetar.client._admin.controls import ControlCalls, controls_of
-from magnetar.client._admin.definitions.api import Definitions
-from magnetar.client._admin.definitions.policy_changes import refuse_drop
-from magnetar.client._admin.geo import Geo
 from magnetar.client._admin.group_offsets import GroupOffsetCalls
 from magnetar.client._admin.incidents import DownServer, down_server, health_incident
 from magnetar.client._admin.ledger_verification import LedgerVerification, LedgerVerifier
-from magnetar.client._admin.limits import Limits
 from magnetar.client._admin.locate import MessageLocation, message_location
 from magnetar.client._admin.overview import (
     BrokerDetails,
@@ -34,8 +29,6 @@ from magnetar.client._admin.overview import (
 from magnetar.client._admin.peek import MessageState, PeekedMessage, peeked_messages, state_code
 from magnetar.client._admin.policies import PolicyCalls, PolicyDescription, PolicyValues
 from magnetar.client._admin.ports import PortCheck, port_check, try_client_ports, try_relays
-from magnetar.client._admin.rebalance import Rebalance
-from magnetar.client._admin.redrive import RedriveClient, Redriving, Selection
 from magnetar.client._admin.results import (
     SUBSCRIPTION_TYPES,
     BookieDescription,
@@ -78,9 +71,7 @@ from magnetar.client._admin.results import PastCut as PastCut
 from magnetar.client._admin.results import SegmentDescription as SegmentDescription
 from magnetar.client._admin.results import ShardDescription as ShardDescription
 from magnetar.client._admin.rollout import broker_blockers, metadata_blockers, rollout_blockers
-from magnetar.client._admin.tier import Tier
 from magnetar.client._admin.traffic import ClusterTraffic, cluster_overview, cluster_traffic
-from magnetar.client._admin.transactions import Transactions
 from magnetar.client._admin.undo.topics import UndoCalls
 from magnetar.client._admin.undo.window import UndoWindow, undo_window
 from magnetar.client._consumer.default_start import check_default_start
@@ -89,7 +80,6 @@ from magnetar.client._core.lifetime import Lifetime
 from magnetar.client._core.names import checked_filter, checked_name, checked_namespace, full_topic
 from magnetar.client._core.text_forms import Duration, seconds_of
 from magnetar.client._core.throttles import AUTO, BOOKIE_THROTTLE_DEFAULT, Throttle, rate_of
-from magnetar.client._schema.registry import Schemas
 from magnetar.client._transport.admin_calls import AdminCalls
 from magnetar.client._transport.bootstrap import Brokers
 from magnetar.client.errors import InvalidArgument, OperationRefused
@@ -109,6 +99,17 @@ from magnetar.wire.filters import Where, filter_to_messages
 from magnetar.wire.names import LINK
 from magnetar.wire.slots import SLOTS, slot_of
 
+if TYPE_CHECKING:  # These are imported on first use, so that a command that lists topics starts sooner.
+    from magnetar.client._admin.access import AccessControl
+    from magnetar.client._admin.definitions.api import Definitions
+    from magnetar.client._admin.geo import Geo
+    from magnetar.client._admin.limits import Limits
+    from magnetar.client._admin.rebalance import Rebalance
+    from magnetar.client._admin.redrive import RedriveClient
+    from magnetar.client._admin.tier import Tier
+    from magnetar.client._admin.transactions import Transactions
+    from magnetar.client._schema.registry import Schemas
+
 SHARDS_MAX = 64
 PARTITIONS_MAX = 1_024
 SHARE_TIMEOUT_S = 10.0
@@ -127,6 +128,8 @@ class _PolicyScope(PolicyCalls):
         topic, namespace = (name, "") if scope == "topic" else ("", name)
         configure = partial(self._configure, topic=topic, namespace=namespace)
         if not (dry_run or allow_drop):
+            from magnetar.client._admin.definitions.policy_changes import refuse_drop
+
             await refuse_drop(self._admin, scope, name, configure, values, names)
         return await configure(values, names, dry_run)
 
@@ -411,6 +414,7 @@ class Topics(_PolicyScope, CompactionCalls, UndoCalls):
             MessageTooLarge: A message is too large to publish.
             InvalidArgument: No waiting dead letter has one of the ids. Nothing was republished.
         """
+        from magnetar.client._admin.redrive import Redriving, Selection
 
         async def skip(request: admin_pb2.SkipMessagesRequest) -> admin_pb2.SkipMessagesResponse:
             return await self._call("SkipMessages", request, admin_pb2.SkipMessagesResponse)
@@ -1244,19 +1248,68 @@ class Admin:
     """The admin API, available as `client.admin`."""
 
     def __init__(self, brokers: Callable[[], Brokers], lifetime: Lifetime, client: RedriveClient) -> None:
+        self._brokers, self._lifetime = brokers, lifetime
         self.topics = Topics(brokers, lifetime, client)
         self.namespaces = Namespaces(brokers, lifetime)
-        self.limits = Limits(brokers, lifetime)
-        self.transactions = Transactions(brokers, lifetime)
-        self.tier = Tier(brokers, lifetime)
-        self.geo = Geo(brokers, lifetime)
         self.subscriptions = Subscriptions(brokers, lifetime)
-        self.access = AccessControl(brokers, lifetime)
-        self.schemas = Schemas(brokers, lifetime)
         self.ledgers = Ledgers(brokers, lifetime)
         self.brokers = BrokerServers(brokers, lifetime)
         self.bookies = BookieServers(brokers, lifetime)
         self.cluster = Cluster(brokers, lifetime)
         self.topics._admin = self.namespaces._admin = self.cluster._admin = self
-        self.rebalance = Rebalance(brokers, lifetime)
-        self.definitions = Definitions(brokers, lifetime, self)
+
+    @cached_property
+    def limits(self) -> Limits:
+        """The limits of namespaces and principals."""
+        from magnetar.client._admin.limits import Limits
+
+        return Limits(self._brokers, self._lifetime)
+
+    @cached_property
+    def transactions(self) -> Transactions:
+        """The open transactions."""
+        from magnetar.client._admin.transactions import Transactions
+
+        return Transactions(self._brokers, self._lifetime)
+
+    @cached_property
+    def tier(self) -> Tier:
+        """Tiered storage."""
+        from magnetar.client._admin.tier import Tier
+
+        return Tier(self._brokers, self._lifetime)
+
+    @cached_property
+    def geo(self) -> Geo:
+        """Geo-replication."""
+        from magnetar.client._admin.geo import Geo
+
+        return Geo(self._brokers, self._lifetime)
+
+    @cached_property
+    def access(self) -> AccessControl:
+        """Access control."""
+        from magnetar.client._admin.access import AccessControl
+
+        return AccessControl(self._brokers, self._lifetime)
+
+    @cached_property
+    def schemas(self) -> Schemas:
+        """The schema registry."""
+        from magnetar.client._schema.registry import Schemas
+
+        return Schemas(self._brokers, self._lifetime)
+
+    @cached_property
+    def rebalance(self) -> Rebalance:
+        """Rebalancing."""
+        from magnetar.client._admin.rebalance import Rebalance
+
+        return Rebalance(self._brokers, self._lifetime)
+
+    @cached_property
+    def definitions(self) -> Definitions:
+        """The cluster's definitions as a file."""
+        from magnetar.client._admin.definitions.api import Definitions
+
+        return Definitions(self._brokers, self._lifetime, self)
