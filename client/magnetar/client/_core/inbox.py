@@ -7,11 +7,11 @@ A call is handed over with a single `append`, so Ctrl-C cannot leave half of it 
 """
 
 import asyncio
-import os
 from collections import deque
 from collections.abc import Callable
 from typing import Any
 
+from magnetar.client._core.process_mark import process_mark
 from magnetar.client._core.real_time import monotonic_clock
 
 Call = tuple[Callable[..., object], tuple[Any, ...]]
@@ -26,8 +26,8 @@ class Inbox:
         self.clock = monotonic_clock()
         self.calls = deque[Call]()
         self.is_closed = False
-        self.pid = os.getpid()
-        """Reveals a fork. A fork hook would not, because uWSGI forks without calling Python's hooks."""
+        self.process = process_mark()
+        """Its item 0 is false in a forked child."""
         self._is_woken = False
         self._is_draining = False
 
@@ -37,7 +37,7 @@ class Inbox:
 
     def add(self, call: Call, window: Window) -> bool:
         """Like `post`, but while the window is open, the call may wait for the window's end."""
-        if self.is_closed or os.getpid() != self.pid:
+        if self.is_closed or not self.process[0]:
             return False
         self.calls.append(call)
         # These checks follow the append, because the loop changes each of the values before it drains the inbox.
@@ -52,7 +52,7 @@ class Inbox:
                 return False
         except IndexError:
             return False
-        return self.clock() < window.ends or (self._is_woken and os.getpid() == self.pid)
+        return (self._is_woken or self.clock() < window.ends) and self.process[0] == 1
 
     def wake(self) -> None:
         """Has the loop run the waiting calls soon. Any thread may call this method."""

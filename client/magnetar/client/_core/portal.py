@@ -1,7 +1,6 @@
 """An event loop in its own thread, for blocking callers."""
 
 import asyncio
-import os
 import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import CancelledError, Future
@@ -38,7 +37,7 @@ class Portal:
     @property
     def inherited(self) -> bool:
         """Whether this is a copy in a forked child process, which does not have the loop's thread."""
-        return os.getpid() != self.inbox.pid
+        return not self.inbox.process[0]
 
     @property
     def stopped(self) -> bool:
