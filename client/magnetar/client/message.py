@@ -37,7 +37,7 @@ from magnetar.wire.batch import (
     parse_header,
     slots,
 )
-from magnetar.wire.columns import decode_properties
+from magnetar.wire.columns import decode_property_column
 from magnetar.wire.idempotency import IDEMPOTENCY_KEY, with_idempotency_key
 from magnetar.wire.original_id import ORIGINAL_ID, original_id_in
 from magnetar.wire.replicated import is_replicated, original_ids
@@ -497,7 +497,7 @@ class MessageBatch(Generic[ValueT_co]):  # noqa: UP046
     @cached_property
     def properties(self) -> list[dict[str, str]]:
         """A separate dict of properties for each message, which is empty if the message has none."""
-        column = [{**pairs} if pairs else {} for pairs in self.stored_properties]
+        column = self._decode_properties()
         for pairs in [pairs for pairs in column if ORIGINAL_ID in pairs or IDEMPOTENCY_KEY in pairs]:
             if ORIGINAL_ID in pairs and original_id_in(pairs, self.topic):
                 del pairs[ORIGINAL_ID]
@@ -594,12 +594,24 @@ class MessageBatch(Generic[ValueT_co]):  # noqa: UP046
     @cached_property
     def stored_properties(self) -> Sequence[Mapping[str, str] | None]:
         """The properties of each message, including those that hold its original id and its idempotency key."""
+        return [pairs or None for pairs in self._decode_properties()]
+
+    def _decode_properties(self) -> list[dict[str, str]]:
+        """Returns a new dict with the stored properties of each message."""
         try:
-            if (single := self._decoded_single()) is not None:
-                return [decode_properties(single[2]) if single[2] else None]
-            return self.body.properties or [None] * self._length
+            return decode_property_column(self._encoded_properties())
         except MalformedBatch as error:
             raise self._undecodable(error) from error
+
+    def _encoded_properties(self) -> Sequence[bytes]:
+        if (single := self._decoded_single()) is not None:
+            return [single[2]]
+        return self.body.encoded_properties or [b""] * self._length
+
+    @cached_property
+    def _may_have_other_ids(self) -> bool:
+        """Whether a message may have an `original_id` that differs from its id, or an idempotency key."""
+        return self._originals is not None or has_reserved_names(self._encoded_properties())
 
     @property
     def _first_published_us(self) -> int:
@@ -771,7 +783,7 @@ class BatchOfOne(MessageBatch):
         self.hold = hold
         self.first_offset = offset - index
         self.chosen = _ONE
-        self._originals = None
+        self._originals, self._may_have_other_ids = None, True
         self.deleted = [deleted]
         self._columns = columns
         self.publish_time_us = publish_time_us
@@ -847,9 +859,8 @@ class BatchOfOne(MessageBatch):
     def event_time_column(self) -> list[int | None] | None:
         return self._columns.event_times
 
-    @cached_property
-    def stored_properties(self) -> Sequence[Mapping[str, str] | None]:
-        return self._columns.properties or [None]
+    def _decode_properties(self) -> list[dict[str, str]]:
+        return [dict(pairs or {}) for pairs in self._columns.properties or [None]]
 
     @property
     def body(self) -> BatchBody:
@@ -927,6 +938,12 @@ def unpickled_one(
         redeliveries=redeliveries,
         deleted=deleted,
     )
+
+
+def has_reserved_names(encoded: Sequence[bytes]) -> bool:
+    """Returns whether these stored properties may hold an original id or an idempotency key."""
+    joined = b"".join(encoded)
+    return ORIGINAL_ID.encode() in joined or IDEMPOTENCY_KEY.encode() in joined
 
 
 def time_in_s(what: str, time: Duration) -> float:

@@ -23,12 +23,14 @@ from magnetar.client._core.lifetime import Lifetime, OnlyAsync
 from magnetar.client._core.names import checked_name, full_topic
 from magnetar.client._core.text_forms import Duration
 from magnetar.client._producer.batching import (
+    ENCODED_PROPERTIES_OVERHEAD,
     MESSAGE_OVERHEAD,
     TOMBSTONE,
     Batch,
     Batching,
     OutgoingMessage,
     PendingBatches,
+    Properties,
     cost_of,
     properties_size,
     sealed_batch,
@@ -55,12 +57,13 @@ from magnetar.client._producer.validation import (
     Key,
     check_sizes,
     checked_idempotency_key,
+    copied_properties,
+    encoded_properties,
     key_column,
     key_to_bytes,
     payload_bytes,
     payload_column,
     property_column,
-    sized_properties,
     too_large,
 )
 from magnetar.client._transport.connection import ProduceStream
@@ -120,7 +123,7 @@ def _chunks(payloads: Sequence[bytes], keys: Sequence[bytes | None] | None, size
 def with_properties(
     payloads: Sequence[bytes],
     keys: Sequence[bytes | None] | None,
-    properties: Sequence[Mapping[str, str] | None] | None,
+    properties: Sequence[Properties | None] | None,
     event_times: Sequence[datetime | None] | None,
     first_sequence: int | None,
     router: Router,
@@ -637,7 +640,7 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):  # noqa: UP046
             scheduled_properties(largest, None, due.time_us, self._router.size_bytes_max)
         return due.time_us
 
-    async def _check_rules(self, messages: Sequence[tuple[bytes, bytes | None, Mapping[str, str] | None]]) -> None:
+    async def _check_rules(self, messages: Sequence[tuple[bytes, bytes | None, Properties | None]]) -> None:
         """Raises the refusal of a message (payload, key and properties), unless the topic's rules have changed."""
         if self._router.refusal(messages) is not None:
             await self._router.refresh_rules()
@@ -805,7 +808,11 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):  # noqa: UP046
             routes: Whether to use the route cache, which only the event loop's thread may do.
         """
         data = payload if type(payload) is bytes and self._schema is None else self._payload_of(payload)
-        pairs, extra = (None, 0) if properties is None else sized_properties(properties)
+        if idempotency_key is not None:
+            properties = {} if properties is None else copied_properties(properties)
+            properties[IDEMPOTENCY_KEY] = checked_idempotency_key(idempotency_key, sequence).decode()
+        pairs = None if properties is None else encoded_properties(properties)
+        extra = len(pairs) + ENCODED_PROPERTIES_OVERHEAD if pairs else 0
         time_us = None if event_time is None else to_microseconds(event_time)
         if key is None:
             key_bytes, slot = None, -1
@@ -813,10 +820,6 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):  # noqa: UP046
             key_bytes, slot, _ = self._route(key)
         else:
             slot = self._router.slot_of(key_bytes := key_to_bytes(key))
-        if idempotency_key is not None:
-            own = {IDEMPOTENCY_KEY: checked_idempotency_key(idempotency_key, sequence).decode()}
-            pairs = own if pairs is None else pairs | own
-            extra = properties_size(pairs)
         size = len(data) + extra + (len(key_bytes) if key_bytes else 0)
         if size > MESSAGE_BYTES_MAX:
             self._router.check_size(size)

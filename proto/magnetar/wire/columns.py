@@ -19,10 +19,12 @@ values are sliced from one buffer in C.
 import struct
 import sys
 from array import array
-from collections.abc import Iterable, Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from io import BytesIO
 from itertools import accumulate, chain, compress
+from operator import itemgetter
 
 NO_EVENT_TIME = -(1 << 63)
 
@@ -33,6 +35,8 @@ EVENT_TIMES = 4
 _PREFIX_SIZE = 4
 _TYPECODES = {1: "B", 2: "H", 4: "I"}
 _EVENT_TIME_SIZE = 8
+_TEMPLATE_USES_MIN = 8
+"""Creating a template for properties pays only if this many messages have properties of that size."""
 
 _pack_u16 = struct.Struct("<H").pack
 _pack_u32 = struct.Struct("<I").pack
@@ -50,6 +54,7 @@ class Columns:
     """The messages of a batch as columns. Each is as long as `payloads`, or None if no message has a value for it.
 
     Attributes:
+        properties: For `encode_block`, an entry may also be a result of `encode_properties`.
         event_times: The event times, in microseconds since the epoch, UTC.
     """
 
@@ -99,7 +104,8 @@ def encode_block(columns: Columns) -> list[bytes]:
             flags |= KEYS
             parts += _encode_lengths(lengths), b"".join([key for key in columns.keys if key])
     if columns.properties is not None:
-        encoded = [encode_properties(pairs) if pairs else b"" for pairs in columns.properties]
+        entries: Sequence[Mapping[str, str] | bytes | None] = columns.properties
+        encoded = [one if isinstance(one, bytes) else encode_properties(one) if one else b"" for one in entries]
         if any(encoded):
             flags |= PROPERTIES
             parts += _encode_lengths(list(map(len, encoded))), b"".join(encoded)
@@ -225,7 +231,7 @@ def keys_of(block: Block, mask: bytes | None = None) -> list[bytes | None] | Non
 def properties_of(block: Block, mask: bytes | None = None) -> list[Mapping[str, str] | None] | None:
     """Returns the properties, masked as in `payloads_of`, or None if there are none. Raises MalformedBatch."""
     encoded = encoded_properties_of(block, mask)
-    return None if encoded is None else [decode_properties(data) if data else None for data in encoded]
+    return None if encoded is None else [pairs or None for pairs in decode_property_column(encoded)]
 
 
 def encoded_properties_of(block: Block, mask: bytes | None = None) -> list[bytes] | None:
@@ -246,17 +252,19 @@ def event_times_of(block: Block, mask: bytes | None = None) -> list[int | None] 
 def encode_properties(pairs: Mapping[str, str]) -> bytes:
     """Encodes the properties of one message. Raises ValueError if they do not fit the format."""
     try:
-        parts = [_pack_u16(len(pairs))]
+        parts, has_raw_bytes = [_pack_u16(len(pairs))], False
         for key, value in pairs.items():
             try:
                 key_bytes, value_bytes = key.encode(), value.encode()
             except UnicodeEncodeError:
-                key_bytes, value_bytes = property_bytes(key), property_bytes(value)
+                key_bytes, value_bytes, has_raw_bytes = property_bytes(key), property_bytes(value), True
             parts += _pack_u16(len(key_bytes)), key_bytes, _pack_u32(len(value_bytes)), value_bytes
     except struct.error:
         raise ValueError(
             f"the message has too many properties, or a property name is too long (count=`{len(pairs)}`)"
         ) from None
+    if has_raw_bytes and len(set(parts[2::4])) < len(pairs):  # No consumer could decode the result.
+        raise UnicodeError("two property names have the same bytes")
     return b"".join(parts)
 
 
@@ -287,6 +295,49 @@ def decode_properties(data: bytes) -> dict[str, str]:
             f"the property data does not hold the declared number of properties (count=`{count}` bytes=`{size}`)"
         )
     return pairs
+
+
+def decode_property_column(encoded: Sequence[bytes]) -> list[dict[str, str]]:
+    """Returns a new dict for each message, which is empty for b"". Raises MalformedBatch.
+
+    Most messages have the names and lengths of an earlier one. Their values are sliced at the same places, and their
+    dicts share the names.
+    """
+    templates: dict[int, _Template] = {}
+    if len(encoded) >= _TEMPLATE_USES_MIN:
+        sizes = list(map(len, encoded))
+        examples = dict(zip(sizes, encoded, strict=True))
+        for size, uses in Counter(sizes).items():
+            if size and uses >= _TEMPLATE_USES_MIN and examples[size].isascii():
+                templates[size] = _template_of(examples[size])
+    column = []
+    for data in encoded:
+        if (template := templates.get(len(data))) is not None and data.isascii():
+            frame_of, frame, places = template
+            if frame_of(text := data.decode()) == frame:
+                pairs = {}
+                for name, place in places:
+                    pairs[name] = text[place]
+                column.append(pairs)
+                continue
+        column.append(decode_properties(data) if data else {})
+    return column
+
+
+type _Template = tuple[Callable[[str], object], object, list[tuple[str, slice]]]
+"""A function that returns all of the encoded properties but the values, its result, and the place of each value."""
+
+
+def _template_of(data: bytes) -> _Template:
+    """Returns the template of properties whose encoding is ASCII. Raises MalformedBatch."""
+    others, places, start, at = [], [], 0, 2
+    for name, value in decode_properties(data).items():
+        at += 2 + len(name) + 4
+        others.append(slice(start, at))
+        places.append((name, slice(at, start := at + len(value))))
+        at = start
+    frame_of = itemgetter(*others)
+    return frame_of, frame_of(data.decode()), places
 
 
 def property_bytes(text: str) -> bytes:

@@ -12,7 +12,6 @@ standard output. Windows cannot inspect pipes, so there they are treated as file
 import asyncio
 import enum
 import errno
-import json
 import os
 import select
 import stat
@@ -24,7 +23,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, TypeVar
 
-from magnetar.text.message_json import described
+from magnetar.text.message_json import json_lines
 
 try:
     import fcntl
@@ -228,5 +227,4 @@ def as_text(messages: Sequence[Message], shape: Shape, *, name_topics: bool = Fa
         return b"".join(value_as_json(message) + b"\n" for message in messages)
     if shape is Shape.raw:
         return b"".join(message.payload + b"\n" for message in messages)
-    rows = [{"topic": one.topic, **described(one)} if name_topics else described(one) for one in messages]
-    return "".join(json.dumps(row) + "\n" for row in rows).encode()
+    return json_lines(messages, name_topics=name_topics).encode()

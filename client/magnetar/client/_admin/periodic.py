@@ -130,7 +130,7 @@ class Periodic(OnlyAsync):
         self._lifetime.begin()
         try:
             async with self._new_producer(None) as producer:  # A producer without a name fences no other instance.
-                ThreadHandoff(producer).checked(self._payload, self.name, self._properties, None, None)
+                ThreadHandoff(producer).checked(self._payload, self.name, self._properties, None, None, routes=False)
         except BaseException:
             self._lifetime.end()
             raise

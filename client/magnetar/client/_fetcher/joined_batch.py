@@ -13,10 +13,9 @@ from operator import itemgetter, lt
 from typing import NamedTuple, cast
 
 from magnetar.client._core.acks import Hold
-from magnetar.client.message import BatchSource, MessageBatch, SentPart
+from magnetar.client.message import BatchSource, MessageBatch, SentPart, has_reserved_names
 from magnetar.wire import selection
 from magnetar.wire.batch import COUNT_MAX, MalformedBatch, Single, decode_singles, only_slot, parse_header
-from magnetar.wire.columns import decode_properties
 from magnetar.wire.replicated import is_replicated
 
 _PAYLOAD, _KEY, _PROPERTIES, _EVENT_TIME = map(itemgetter, range(4))
@@ -97,12 +96,12 @@ class JoinedBatch(MessageBatch):
     def event_time_column(self) -> list[int | None]:
         return list(map(_EVENT_TIME, self._stored.singles))
 
+    def _encoded_properties(self) -> Sequence[bytes]:
+        return list(map(_PROPERTIES, self._stored.singles))
+
     @cached_property
-    def stored_properties(self) -> Sequence[Mapping[str, str] | None]:
-        try:
-            return [decode_properties(data) if data else None for data in map(_PROPERTIES, self._stored.singles)]
-        except MalformedBatch as error:
-            raise self._undecodable(error) from error
+    def _may_have_other_ids(self) -> bool:
+        return any(map(is_replicated, self._stored.batches)) or has_reserved_names(self._encoded_properties())
 
     @cached_property
     def slots(self) -> Sequence[int]:

@@ -19,14 +19,14 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import accumulate
 from operator import add
-from typing import TypeAlias
+from typing import TypeAlias, cast
 
 from magnetar.client._core.completion import Completion
 from magnetar.client.errors import InvalidArgument, MagnetarError
 from magnetar.wire import selection
 from magnetar.wire.batch import TOMBSTONES, Columns, decode_batch, encode_batch, parse_header, restamp
 from magnetar.wire.batch import slots as slots_of_batch
-from magnetar.wire.columns import property_bytes
+from magnetar.wire.columns import decode_properties, property_bytes
 from magnetar.wire.idempotency import extension_of
 
 BATCH_MESSAGES_MAX = 100_000
@@ -79,15 +79,31 @@ class Batching:
             raise InvalidArgument(f"max_bytes must be 1 to {BATCH_BYTES_MAX} (max_bytes=`{self.max_bytes}`)")
 
 
-def properties_size(properties: Mapping[str, str]) -> int:
+Properties: TypeAlias = Mapping[str, str] | bytes
+"""Pairs, or their stored form, which validation produces. That form is empty if there are no pairs."""
+
+ENCODED_PROPERTIES_OVERHEAD = PROPERTIES_OVERHEAD - 2
+"""Bytes that properties are charged in addition to their stored form, which begins with a count of two bytes."""
+
+
+def pairs_of(properties: Properties | None) -> Mapping[str, str]:
+    """Returns the pairs of properties in either form."""
+    if not properties:
+        return {}
+    return decode_properties(properties) if isinstance(properties, bytes) else properties
+
+
+def properties_size(properties: Properties) -> int:
     """Returns the bytes that the properties are charged. Raises UnicodeEncodeError for invalid text."""
+    if isinstance(properties, bytes):
+        return len(properties) + ENCODED_PROPERTIES_OVERHEAD
     size = PROPERTIES_OVERHEAD
     for name, value in properties.items():
         size += PROPERTY_OVERHEAD + len(property_bytes(name)) + len(property_bytes(value))
     return size
 
 
-OutgoingMessage: TypeAlias = tuple[bytes, bytes | None, int, Mapping[str, str] | None, int | None, int | None]
+OutgoingMessage: TypeAlias = tuple[bytes, bytes | None, int, Properties | None, int | None, int | None]
 """Payload, key, slot of the key (-1 without one), properties, event time, sequence."""
 
 
@@ -152,7 +168,7 @@ class Batch(Completion):
         self.payloads: list[bytes] = []
         self.keys: list[bytes | None] = []
         self.slots: array[int] = array("H")
-        self.properties: list[Mapping[str, str] | None] = []
+        self.properties: list[Properties | None] = []
         self.event_times: list[int | None] = []
         self.count = 0
         self.size = 0
@@ -180,7 +196,7 @@ class Batch(Completion):
         payload: bytes,
         key: bytes | None,
         slot: int,
-        properties: Mapping[str, str] | None,
+        properties: Properties | None,
         event_time_us: int | None,
     ) -> int:
         """Adds a message and returns its index. A column that earlier messages did not use is padded first."""
@@ -285,7 +301,8 @@ class Batch(Completion):
         for column in (self.properties, self.event_times):
             if column:
                 column.extend([None] * (count - len(column)))
-        columns = Columns(self.payloads, self.keys or None, self.properties or None, self.event_times or None)
+        properties = cast("list[Mapping[str, str] | None]", self.properties)  # See `Columns.properties`.
+        columns = Columns(self.payloads, self.keys or None, properties or None, self.event_times or None)
         return columns, self.slots if self.keys else None
 
     # --- completion ---
@@ -374,7 +391,7 @@ class Batch(Completion):
 
 def _message(
     columns: Columns, index: int, slot: int
-) -> tuple[int, bytes, bytes | None, int, Mapping[str, str] | None, int | None]:
+) -> tuple[int, bytes, bytes | None, int, Properties | None, int | None]:
     """Returns one message of the columns as arguments for `Batch.append`."""
     payload = columns.payloads[index]
     key = columns.keys[index] if columns.keys else None

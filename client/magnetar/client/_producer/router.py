@@ -21,13 +21,13 @@ import os
 import random
 from array import array
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import lru_cache
 
 from magnetar.client._core.epochs import take_next_epoch
 from magnetar.client._core.lifetime import Lifetime
-from magnetar.client._producer.batching import Batch, Batching, PendingBatches
+from magnetar.client._producer.batching import Batch, Batching, PendingBatches, Properties
 from magnetar.client._producer.inflight import regroup
 from magnetar.client._producer.kafka_keys import KafkaPlacement
 from magnetar.client._producer.outcomes import Span, unawaited_in
@@ -308,7 +308,7 @@ class Router:
 
     # --- the topic's rules ---
 
-    def refusal(self, messages: Iterable[tuple[bytes, bytes | None, Mapping[str, str] | None]]) -> MagnetarError | None:
+    def refusal(self, messages: Iterable[tuple[bytes, bytes | None, Properties | None]]) -> MagnetarError | None:
         """Returns why the broker would reject one of these messages under the last known rules, or None."""
         layout = self._next or self._layout
         return refusal(
@@ -344,7 +344,7 @@ class Router:
         """Fetches the current rules. Raises MagnetarError."""
         self._adopt(await self._cluster.layouts.get(self._topic, create=False, timeout_s=self._cluster.timeout_s))
 
-    def check_rules(self, payload: bytes, key: bytes | None, properties: Mapping[str, str] | None) -> None:
+    def check_rules(self, payload: bytes, key: bytes | None, properties: Properties | None) -> None:
         """Raises the refusal of one message, and then fetches the rules in the background in case they are outdated."""
         if (refused := self.refusal([(payload, key, properties)])) is not None:
             self._cluster.layouts.ask(self._topic)

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple, Protocol, Self, TypeAlias, TypeVar
 from magnetar.client._core.lifetime import Lifetime
 from magnetar.client._core.real_time import real_wall_clock_us
 from magnetar.client._core.text_forms import Duration, seconds_of
-from magnetar.client._producer.batching import Batch, OutgoingMessage, cost_of, properties_size
+from magnetar.client._producer.batching import Batch, OutgoingMessage, cost_of, pairs_of, properties_size
 from magnetar.client._producer.held_messages import HeldMessages
 from magnetar.client._producer.receipts import Receipt
 from magnetar.client._producer.router import Router
@@ -119,7 +119,7 @@ def scheduled_properties(
 def with_due_time(message: OutgoingMessage, due_us: int, topic_bytes_max: int) -> tuple[OutgoingMessage, int]:
     """Returns a validated message as it is stored in the schedule, and its cost. Raises MessageTooLarge."""
     payload, key, slot, own, time_us, sequence = message
-    pairs = scheduled_properties(payload, own, due_us, topic_bytes_max)
+    pairs = scheduled_properties(payload, pairs_of(own), due_us, topic_bytes_max)
     return (payload, key, slot, pairs, time_us, sequence), cost_of(len(payload), key, properties_size(pairs), time_us)
 
 

@@ -7,10 +7,10 @@ the rules can change at any time.
 Pure: this module does no I/O.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from dataclasses import replace
 
-from magnetar.client._producer.batching import Batch, Batching, properties_size
+from magnetar.client._producer.batching import Batch, Batching, Properties, properties_size
 from magnetar.client._producer.validation import MESSAGE_BYTES_MAX, too_large
 from magnetar.client._transport.lookup import Layout
 from magnetar.client.errors import InvalidArgument, MagnetarError
@@ -27,7 +27,7 @@ def fitted(batching: Batching, layout: Layout) -> Batching:
 
 
 def refusal(
-    layout: Layout, messages: Iterable[tuple[bytes, bytes | None, Mapping[str, str] | None]], *, needs_keys: bool
+    layout: Layout, messages: Iterable[tuple[bytes, bytes | None, Properties | None]], *, needs_keys: bool
 ) -> MagnetarError | None:
     """Returns the error for the first message (payload, key and properties) that the broker would reject, or None."""
     limit = layout.message_bytes_max or MESSAGE_BYTES_MAX

@@ -4,9 +4,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TypeAlias, cast
 from uuid import UUID
 
-from magnetar.client._producer.batching import PROPERTIES_OVERHEAD, PROPERTY_OVERHEAD
 from magnetar.client.errors import InvalidArgument, MessageTooLarge
-from magnetar.wire.columns import property_bytes
+from magnetar.wire.columns import encode_properties
 from magnetar.wire.idempotency import KEY_BYTES_MAX
 
 MESSAGE_BYTES_MAX = 5 << 20
@@ -23,6 +22,8 @@ _BYTES_OR_NONE = {bytes, type(None)}
 
 PROPERTIES_MAX = 0xFFFF
 """Maximum number of properties in a message, and maximum length of a property name in bytes."""
+
+_NOT_TEXT = "properties must map str to str, both encodable as UTF-8"
 
 
 def payload_bytes(payload: object) -> bytes:
@@ -65,43 +66,44 @@ def checked_idempotency_key(idempotency_key: object, sequence: int | None = None
 
 def checked_properties(properties: Mapping[str, str]) -> dict[str, str]:
     """Returns a validated copy, so that the caller's later changes have no effect. Raises InvalidArgument."""
-    return sized_properties(properties)[0]
+    encoded_properties(pairs := copied_properties(properties))
+    return pairs
 
 
-def sized_properties(properties: Mapping[str, str]) -> tuple[dict[str, str], int]:
-    """Returns the result of `checked_properties` with its `properties_size`, or with 0 if it is empty."""
-    size = PROPERTIES_OVERHEAD
+def copied_properties(properties: Mapping[str, str]) -> dict[str, str]:
+    """Returns a copy whose pairs are not validated yet. Raises InvalidArgument."""
     try:
-        pairs = dict(properties)
-        for name, value in pairs.items():
-            if type(name) is str and type(value) is str and name.isascii() and value.isascii():
-                name_size, value_size = len(name), len(value)
-            else:
-                name_size, value_size = len(property_bytes(name)), len(property_bytes(value))
-            if name_size > PROPERTIES_MAX:
-                raise InvalidArgument(f"the name of a property must have at most {PROPERTIES_MAX} bytes")
-            size += PROPERTY_OVERHEAD + name_size + value_size
-    except (AttributeError, TypeError, ValueError) as error:
-        if isinstance(error, InvalidArgument):
-            raise
-        raise InvalidArgument("properties must map str to str, both encodable as UTF-8") from None
-    if len(pairs) > PROPERTIES_MAX:
-        raise InvalidArgument(f"a message can have at most {PROPERTIES_MAX} properties (properties=`{len(pairs)}`)")
-    return pairs, size if pairs else 0
+        return dict(properties)
+    except AttributeError, TypeError, ValueError:
+        raise InvalidArgument(_NOT_TEXT) from None
 
 
-def property_column(
-    properties: Mapping[str, str] | Iterable[Mapping[str, str] | None], count: int
-) -> list[dict[str, str] | None]:
-    """Returns the validated properties of `count` messages, given one mapping for all or one for each.
+def encoded_properties(properties: Mapping[str, str]) -> bytes:
+    """Validates properties by encoding them. Returns b"" if there are none. Raises InvalidArgument."""
+    pairs: dict[str, str] = {}
+    try:
+        pairs = dict(properties)  # Another thread could change the original between its count and its pairs.
+        return encode_properties(pairs) if pairs else b""
+    except AttributeError, TypeError, UnicodeError:
+        problem = _NOT_TEXT
+    except ValueError:
+        if len(pairs) > PROPERTIES_MAX:
+            problem = f"a message can have at most {PROPERTIES_MAX} properties (properties=`{len(pairs)}`)"
+        else:
+            problem = f"the name of a property must have at most {PROPERTIES_MAX} bytes" if pairs else _NOT_TEXT
+    raise InvalidArgument(problem)
+
+
+def property_column(properties: Mapping[str, str] | Iterable[Mapping[str, str] | None], count: int) -> list[bytes]:
+    """Returns the encoded properties of `count` messages, given one mapping for all or one for each.
 
     Raises InvalidArgument.
     """
     if isinstance(properties, Mapping):
-        return [checked_properties(properties)] * count
+        return [encoded_properties(properties)] * count
     if not isinstance(properties, Iterable):
         raise InvalidArgument(f"properties must be a dict or a list of dicts (type=`{type(properties).__name__}`)")
-    column = [None if own is None else checked_properties(own) for own in properties]
+    column = [b"" if own is None else encoded_properties(own) for own in properties]
     if len(column) != count:
         raise InvalidArgument(
             "properties must be one dict for all payloads, or have one entry for each payload "

@@ -1,7 +1,5 @@
 """Lets any thread add messages to a producer."""
 
-from functools import partial
-
 from magnetar.client._producer.batching import OutgoingMessage
 from magnetar.client._producer.receipts import Receipt
 from magnetar.client._producer.scheduled import DueTime
@@ -17,8 +15,8 @@ class ThreadHandoff:
     def __init__(self, producer: Producer) -> None:
         self._producer = producer
         self._router = producer._router
-        self.checked = partial(producer._checked, routes=False)
-        """Validates a message in any thread, and returns it with its cost."""
+        self.checked = producer._checked
+        """Validates a message, in any thread if `routes` is false, and returns it with its cost."""
         self.due_time = producer._due_time
         """Validates `deliver_at` and `deliver_after` in any thread."""
 
@@ -34,8 +32,10 @@ class ThreadHandoff:
         self, message: OutgoingMessage, cost: int, idempotency_key: IdempotencyKey | None, due: DueTime | None
     ) -> Receipt:
         """Enqueues an accepted message, even if another thread has taken the capacity in the meantime."""
-        self._producer._raise_failure()
+        producer, router = self._producer, self._router
+        if producer._lifetime.over is not None or router.failed:
+            producer._raise_failure()
         if due is not None:
-            return self._producer._enqueue_when_due(message, cost, idempotency_key, due)
-        self._router.pending += cost
-        return self._producer._enqueue(message, cost, idempotency_key)
+            return producer._enqueue_when_due(message, cost, idempotency_key, due)
+        router.pending += cost
+        return producer._enqueue(message, cost, idempotency_key)

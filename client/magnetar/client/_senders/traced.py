@@ -7,6 +7,7 @@ from typing import Any, Protocol
 from magnetar.client._producer.batching import (
     OutgoingMessage,
     cost_of,
+    pairs_of,
     properties_size,
 )
 from magnetar.client._producer.receipts import MessageIds
@@ -80,7 +81,7 @@ class TracedProducer(Producer[Any]):
         due_us: int | None = None,
     ) -> MessageIds:
         each = each or with_properties(values, keys, None, None, sequence, self._router)
-        own_links = [self._hooks.links(own) for (_, _, _, own, _, _), _ in each]
+        own_links = [self._hooks.links(pairs_of(own)) for (_, _, _, own, _, _), _ in each]
         links = [link for some in own_links for link in some]
         with self._hooks.sending(self.topic, links, adds_context=not (values and all(own_links)), count=len(values)):
             current = self._hooks.current_context()
@@ -100,7 +101,7 @@ class TracedProducer(Producer[Any]):
         The span cannot wait for the receipt. The producer would conclude that the application has awaited the receipt.
         It would then no longer raise the failure of a message whose receipt the application ignores.
         """
-        if self._hooks.links(message[3]):
+        if self._hooks.links(pairs_of(message[3])):
             return message, cost
         with self._hooks.creating(self.topic):
             return self._adding(message, cost, self._hooks.current_context())
@@ -108,7 +109,7 @@ class TracedProducer(Producer[Any]):
     def _adding(self, message: OutgoingMessage, cost: int, added: Mapping[str, str]) -> tuple[OutgoingMessage, int]:
         """Returns the message with a trace context, or unchanged if the context would take it over a limit."""
         payload, key, slot, own, time_us, sequence = message
-        pairs = self._hooks.merged(own or {}, added)
+        pairs = self._hooks.merged(pairs_of(own), added)
         traced_cost = cost_of(len(payload), key, properties_size(pairs), time_us)
         is_too_large = traced_cost > self._router.size_bytes_max or len(pairs) > PROPERTIES_MAX
         if not added or is_too_large or self._router.refusal([(payload, key, pairs)]):

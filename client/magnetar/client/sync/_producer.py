@@ -141,7 +141,9 @@ class Producer(Scoped[aio_producer.Producer], Sender[ValueT_contra]):
         Returns:
             A future that resolves to the message id once the message is durable.
         """
-        message, cost = self._handoff.checked(payload, key, properties, event_time, sequence, idempotency_key)
+        message, cost = self._handoff.checked(
+            payload, key, properties, event_time, sequence, idempotency_key, routes=False
+        )
         portal, router, outcomes = self._portal(), self._inner._router, self._outcomes
         if deliver_at is None and deliver_after is None:
             due, pending = None, router.pending
