@@ -221,9 +221,7 @@ class Producer(OnlyAsync, Generic[ValueT_contra]):  # noqa: UP046
         )
         self._lingers = batching.linger > 0.0
         self._max_messages = batching.max_messages - self._lingers
-        """The fast path's limit on messages per batch. With linger, it is one below the real limit, so that the last
-        message ends the linger in `batch_for`.
-        """
+        """The fast path's limit per batch. With linger, the last message must end the linger in `batch_for`."""
         self._numbering: Numbering | None = None
         self._allows_gaps, self._gaps = sequence_gaps, GapCheck()
         self._schema, self._checks_each = schema, schema is not None
