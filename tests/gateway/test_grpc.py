@@ -108,7 +108,8 @@ async def test_a_filter_applies_to_pulls_queues_and_streams(gateway):
     assert (await gateway.on_queue("pull", where="type=created")).status_code == 409
     assert (await gateway.on_queue("pull", where="type")).status_code == 400
     for kind in (pb.SUBSCRIPTION_TYPE_QUEUE, pb.SUBSCRIPTION_TYPE_STREAM):
-        call = await gateway.subscribe(subscription=f"s{kind}", type=kind, where={"type": {"values": ["paid"]}})
+        where = {"type": {"values": ["paid"]}}
+        call = await gateway.subscribe(subscription=f"s{kind}", type=kind, where=where, start="earliest")
         assert numbers_in(await received(call, 1)) == [1]
         await finish(call)
 

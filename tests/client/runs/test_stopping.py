@@ -12,7 +12,7 @@ from unittest import mock
 
 import pytest
 
-from magnetar.client import DeadLetter, sync, testing
+from magnetar.client import DeadLetter, QueueConsumer, sync, testing
 from magnetar.client._fetcher.dead_letter_producer import DeadLetters
 from magnetar.client.app import shared
 from magnetar.client.sync._futures import LazyFuture
@@ -255,3 +255,23 @@ def test_the_timeout_error_of_a_signal_handler_ends_a_blocking_call(client, topi
     finally:
         alarm.cancel()
         signal.signal(signal.SIGUSR1, former)
+
+
+def test_no_handler_starts_before_all_new_subscriptions_of_the_run_exist(app, client, topic, monkeypatch):
+    handled, opened, enter = [], [], QueueConsumer.__aenter__
+
+    async def second_is_slow(consumer):
+        opened.append(consumer)
+        await asyncio.sleep(len(opened) - 1)
+        return await enter(consumer)
+
+    def handle(message):
+        handled.append(message.payload)
+        if len(handled) == 4:
+            queues[0].stop()
+
+    fill(client, topic, 2)
+    monkeypatch.setattr(QueueConsumer, "__aenter__", second_is_slow)
+    queues = [app.queue_consumer(topic, subscription=name) for name in "ab"]
+    app.run(dict.fromkeys(queues, handle), concurrency=1, stop_on=())
+    assert (len(opened), sorted(handled)) == (2, [b"0", b"0", b"1", b"1"])

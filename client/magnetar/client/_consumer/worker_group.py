@@ -4,6 +4,8 @@
    therefore never keeps running with only some of its workers.
 2. A consumer that cannot be opened because of an outage is opened again until the group stops.
 3. `/livez` does not depend on the cluster, because restarting the process would not end an outage.
+4. No handler starts before all consumers are open. A new subscription does not get the messages that the others have
+   finished, so one that opened later would miss some.
 """
 
 import asyncio
@@ -51,6 +53,7 @@ class WorkerGroup[ConsumerT]:
         self._grace_s = grace_s
         self._workers: dict[WorkerTask, ConsumerCore] = {}
         self._opening: set[asyncio.Task[Any]] = set()
+        self._all_open = asyncio.Barrier(len(self._members))
         self._bursts: list[Bursts] = []
         self._is_stopping = False
 
@@ -114,6 +117,7 @@ class WorkerGroup[ConsumerT]:
                         log.warning("waiting for the cluster: %s", error)
                         await asyncio.sleep(REOPEN_S)
                     else:
+                        await self._all_open.wait()
                         self._opening.discard(task)
                         await self._run_worker(core, *self._members[consumer])
                         return
