@@ -44,6 +44,12 @@ def table(values, separator=","):
     [
         (HEADER + DATA + "Total,25,8\n", "line 4 looks like a row of totals", {"doubtful": Doubtful.skip}),
         (HEADER + DATA + ',"Grand Total:","1,025.50"\n\n', "line 4 .* totals.*--doubtful skip", {"count": 2}),
+        (HEADER + DATA + ",25,8\n", "line 4 looks like a row of totals", {"doubtful": Doubtful.skip}),
+        (HEADER + DATA + "Total (2 cities),25,8\n", "line 4 .* totals", {"doubtful": Doubtful.skip}),
+        (HEADER + DATA.replace("\n", "\nItaly Total,21,\n", 1), "line 3 .* totals", {"doubtful": Doubtful.skip}),
+        (HEADER + DATA + "Total,All,8\n", "line 4 .* totals", {"doubtful": Doubtful.skip}),
+        (HEADER + DATA + "(2 rows)\n", "line 4 looks like a note", {"doubtful": Doubtful.skip}),
+        (HEADER + DATA + ",,\nSource: us,,\nMay 2025,,\n", "line 5 looks like a note", {"doubtful": Doubtful.skip}),
         (HEADER + ",°C,mm\n" + DATA, "line 2 looks like a row of names or units", {"doubtful": Doubtful.skip}),
         (HEADER + "unit,[deg],m2\n" + DATA, "line 2 .* units", {"doubtful": Doubtful.skip}),
         ("Report,May 2025,draft\n" + HEADER + DATA, "line 2 .*--header 2", {"header_line": 2}),
@@ -62,6 +68,9 @@ async def test_a_doubtful_row_is_refused_until_an_option_settles_it(groups, text
         (HEADER + DATA + "Total,25,8\n", {"doubtful": Doubtful.send}),
         ("country,2023,2024\n" + DATA + "Bern,1,2\n", {"header_line": 1}),
         ("2025-05-01,login\n" + "2025-05-02,logout\n" * 3, {"header_line": 1}),
+        (HEADER + DATA + ",25,8\n", {"doubtful": Doubtful.send}),
+        (HEADER + DATA + "Bern\n", {"doubtful": Doubtful.send}),
+        ("Ann,ann@example.org\n" + "Bob,bob@example.org\n" * 3, {"header_line": 1}),
         ("Staff,May\n\nname,city\nAnn,Rome\nBob,Oslo\n", {"header_line": 1}),
     ],
 )
@@ -75,6 +84,7 @@ async def test_a_doubtful_row_may_be_what_its_place_says(groups, text, options):
     "text",
     [
         HEADER + DATA + "Total,Paris,8\nSumatra,Bali,9\nTotal,Lyon,\n",
+        HEADER + DATA + "Bern,,\n,1,2\n,3,4\n",
         HEADER + "Bern,-,NA\n" + DATA,
         "a,b\nm,s\nl,m\n",
         "name,zip\nAnn,SW1A\nBob,10115\n",
@@ -136,6 +146,11 @@ async def test_all_files_are_checked_first_and_share_their_types(groups):
         await anext(groups(HEADER + DATA, HEADER + DATA + "Sum,25,8\n"))
 
 
+async def test_a_row_that_is_too_large_only_as_json_is_refused_first(groups):
+    with pytest.raises(InputFailed, match="line 4: the message has 47 bytes"):
+        await anext(groups(HEADER + DATA + "Vancouver,10,20\n", message_bytes_max=45))
+
+
 async def test_a_pipe_that_stays_open_is_sent_with_the_types_of_its_first_rows(monkeypatch):
     monkeypatch.setattr(source, "PIPE_WAIT_S", 0.01)
     reading, writing = os.pipe()
@@ -177,8 +192,13 @@ def test_a_file_needs_no_option_and_takes_the_types_of_its_topic(magnetar, tmp_p
         assert produce("items", "price,zip\n9.50,01067\n").code == produce("items", "price,zip\n2,10115\n").code == 0
         assert produce("items", "price,zip\n007,1\n").is_refused(1, "line 2: '007' in column 'price'")
         assert stored("items") == ['{"price":9.50,"zip":"01067"}', '{"price":2,"zip":"10115"}']
-        fields = {"price": {"type": ["number", "null"]}, "zip": {"type": "string"}}
+        fields = {"price": {"type": ["number", "null"], "maximum": 999}, "zip": {"type": "string"}}
         (tmp_path / "schema.json").write_text(json.dumps({"type": "object", "properties": fields}))
         assert magnetar.call("schemas", "register", "typed-value", tmp_path / "schema.json", "-s", address).code == 0
         assert produce("typed", "price,zip\n2,10115\n", "--schema").code == 0
-        assert stored("typed") == ['{"price":2,"zip":"10115"}']
+        unfit = "price,zip\n1,20095\n1000,80331"
+        assert produce("typed", unfit, "--schema").is_refused(1, "row 2 below the header", "price")
+        options = "--format", "csv", "--as", "json", "--schema", "-s", address
+        assert magnetar.call("produce", "typed", *options, input=unfit.encode()).is_refused(1, "row 2 below")
+        assert magnetar.call("produce", "typed", *options, "--count", 1, input=unfit.encode()).code == 0
+        assert stored("typed") == ['{"price":2,"zip":"10115"}', '{"price":1,"zip":"20095"}']

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from magnetar.cli.data.topic_schema import check_schema_is_used, number_fields, with_schema
+from magnetar.cli.data.topic_schema import check_schema_is_used, encoded, number_fields, schema_encoder
 from magnetar.cli.framework.command import (
     DEFAULT_SERVER,
     DEFAULT_TIMEOUT_S,
@@ -140,15 +140,15 @@ def produce(
     _check_usage(files, message, key, reading, schema)
     stored = _Stored()
 
-    def messages(client: Client | None = None, size_bytes_max: int = DEFAULT_MESSAGE_BYTES) -> AsyncIterator[Group]:
-        if message:
-            return _texts(message, key)
-        return _read(client, topic, files, replace(reading, message_bytes_max=size_bytes_max), count, progress, schema)
+    async def messages(client: Client | None = None, limit: int = DEFAULT_MESSAGE_BYTES) -> AsyncIterator[Group]:
+        encode = await schema_encoder(client, topic) if schema and client is not None else None
+        own = replace(reading, message_bytes_max=limit)
+        groups = _texts(message, key) if message else _read(client, topic, files, own, count, progress, encode)
+        return groups if encode is None else encoded(groups, encode)
 
     async def send(client: Client) -> None:
         producer = client.producer(topic, compression=compression.value, max_pending_bytes=PENDING_BYTES_MAX)
-        groups = messages() if message else messages(client, await _size_limit(client, producer))
-        groups = with_schema(client, topic, groups) if schema else groups
+        groups = await (messages(client) if message else messages(client, await _size_limit(client, producer)))
         # Start reading before the producer is opened, so that no topic is created if the input is unreadable.
         if (first := await anext(groups, None)) is not None:
             if not schema:
@@ -156,18 +156,18 @@ def produce(
             async with producer:
                 await _send(producer, first, groups, stored.add, due, idempotency_key, properties)
 
-    async def check(groups: AsyncIterator[Group]) -> None:
+    async def check(client: Client | None = None) -> None:
         _check_destination(topic, due, idempotency_key)
-        async for payloads, _ in groups:
+        async for payloads, _ in await messages(client):
             stored.add(len(payloads))
 
     if not dry_run:
         with stored.reported_on_failure():
             run_with_client(server, timeout, send)
     elif schema:
-        run_with_client(server, timeout, lambda client: check(with_schema(client, topic, messages(client))))
+        run_with_client(server, timeout, check)
     else:
-        run(check(messages()))
+        run(check())
     return _show(topic, stored.count, due, output, dry_run=dry_run)
 
 
@@ -178,13 +178,13 @@ async def _read(
     reading: Reading,
     count: int | None,
     progress: bool,
-    schema: bool,
+    encode: Callable[[bytes], bytes] | None,
 ) -> AsyncIterator[Group]:
     """Yields the messages of the files. CSV columns get the types that the topic has for them."""
     if client is not None and reading.sent_as is SentAs.json:
-        known = await number_fields(client, topic, from_schema=schema)
+        known = await number_fields(client, topic, from_schema=encode is not None)
         reading = replace(reading, are_numbers={**known, **reading.are_numbers})
-    async for group in read_files(files, reading, count, progress):
+    async for group in read_files(files, reading, count, progress, encode):
         yield group
 
 

@@ -6,11 +6,12 @@ It also finds the types that a topic has for the columns of a CSV file.
 import asyncio
 import json
 import re
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from magnetar.cli.framework.command import CommandFailed
+from magnetar.cli.input.errors import MalformedInput
 from magnetar.cli.input.numbers import NO_VALUE
 from magnetar.cli.input.rows import Group
 from magnetar.cli.input.source import InputFailed
@@ -68,12 +69,11 @@ def _is_number(type: Any) -> bool:
     return any(map(_is_number, type)) if isinstance(type, list) else type in _NUMBER_TYPES
 
 
-async def with_schema(client: Client, topic: str, groups: AsyncIterator[Group]) -> AsyncIterator[Group]:
-    """Yields the JSON messages encoded with the topic's newest schema.
+async def schema_encoder(client: Client, topic: str) -> Callable[[bytes], bytes]:
+    """Returns a function that encodes JSON with the topic's newest schema, or raises MalformedInput.
 
     Raises:
         CommandFailed: The topic has no schema.
-        InputFailed: A message does not fit the schema. All messages before it have been yielded.
     """
     from magnetar.client import SchemaMismatch
     from magnetar.client._tooling.schemas import json_converter, schemas_by_id
@@ -83,13 +83,26 @@ async def with_schema(client: Client, topic: str, groups: AsyncIterator[Group]) 
     if schema_id is None:
         raise CommandFailed(f"{topic} has no schema: register one with `magnetar schemas register {topic}-value FILE`")
     convert = json_converter(*(await schemas_by_id(client, [schema_id]))[schema_id])
-    prefix, converted = prefix_of(schema_id), 0
+    prefix = prefix_of(schema_id)
+
+    def encode(text: bytes) -> bytes:
+        try:
+            return prefix + convert(text)
+        except SchemaMismatch as error:
+            raise MalformedInput(str(error)) from None
+
+    return encode
+
+
+async def encoded(groups: AsyncIterator[Group], encode: Callable[[bytes], bytes]) -> AsyncIterator[Group]:
+    """Yields the encoded messages. Raises InputFailed after the last one that fits the schema."""
+    converted = 0
     async for texts, keys in groups:
         payloads: list[bytes] = []
         try:
             for text in texts:
-                payloads.append(prefix + convert(text))
-        except SchemaMismatch as error:
+                payloads.append(encode(text))
+        except MalformedInput as error:
             if payloads:
                 yield payloads, keys and keys[: len(payloads)]
             raise InputFailed(f"message {converted + len(payloads) + 1}: {error}") from None

@@ -2,9 +2,10 @@
 
 - A header that looks like data, as in a file that has none.
 - A first row that looks like names or units, as below a title.
-- A row of totals.
+- A last row of numbers that alone has no label, as a spreadsheet's sums have none.
+- A row of totals, or a note below the table.
 
-The first two show only in comparison with the other rows, so `Survey` reads the file before anything is sent.
+The first three show only in comparison with the other rows, so `Survey` reads the file before anything is sent.
 
 Pure: this module does no I/O.
 """
@@ -15,13 +16,15 @@ from itertools import zip_longest
 
 from magnetar.cli.input.errors import MalformedInput
 from magnetar.cli.input.numbers import NUMBERS, TEXTS, ColumnValues, Kind, kind_of
-from magnetar.cli.input.table import Dialect, Header
+from magnetar.cli.input.table import UNKNOWN, Dialect, Header
 
 BATCH_BYTES = 1 << 20
 
 _TOTAL = rb"(?:grand |sub-? ?)?totals?|sum|summe|gesamt(?:summe)?|totale|totaal|suma|somme"
 _BEGINS_WITH_TOTAL = re.compile(rb'[ ",;\t|]*(?:%s)' % _TOTAL, re.IGNORECASE)
 _IS_TOTAL = re.compile(rb"(?:%s):?" % _TOTAL, re.IGNORECASE)
+_NAMES_TOTAL = re.compile(rb"(?:grand |sub-? ?)?totals? .+|.+ (?:sub-?)?total:?", re.IGNORECASE)
+_ADDRESS = re.compile(r"[^@ ]+@[^@ ]+\.[a-zA-Z]{2,}|https?://\S+")
 _WITHOUT_LETTERS = re.compile(r"[-+]?\d[-+\d.,:/ TZ]*")
 """A date, a time, or a code such as 01067."""
 
@@ -44,11 +47,21 @@ def is_skipped(choice: Doubtful | None, line: int, resemblance: str, remedy: str
 
 
 def is_total(dialect: Dialect, row: bytes) -> bool:
-    if not _BEGINS_WITH_TOTAL.match(row):
+    if b"total" not in row.lower() and not _BEGINS_WITH_TOTAL.match(row):
         return False
     label, *others = [value for value in dialect.split(row) if value] or [b""]
-    kinds = {kind_of(value.decode("utf-8", "replace")) for value in others}
-    return bool(_IS_TOTAL.fullmatch(label) and kinds & NUMBERS and Kind.word not in kinds)
+    kinds = {kind_of(value.decode("utf-8", "replace")) for value in others if value.lower() not in (b"all", b"total")}
+    if _IS_TOTAL.fullmatch(label):
+        return bool(kinds & NUMBERS) and Kind.word not in kinds
+    return bool(_NAMES_TOTAL.fullmatch(label) and kinds & NUMBERS and not kinds & TEXTS)
+
+
+def is_note(header: Header, row: bytes, *, is_set_apart: bool) -> bool:
+    """Returns whether a row has only a first value, and either has no further columns or stands below the table."""
+    if len(header.names) == 1 or not (is_set_apart or header.dialect.separators not in row):
+        return False
+    _, *others = header.dialect.split(row)
+    return (is_set_apart and not any(others)) or (not others and len(UNKNOWN.split(row)) != len(header.names))
 
 
 class Survey:
@@ -62,9 +75,11 @@ class Survey:
 
     def __init__(self, file: str, rows_max: int | None, *, is_strict: bool) -> None:
         self._file, self._rows_max, self._is_strict = file, rows_max, is_strict
-        self.rows = self._batch_bytes = self._first_line = self._second_line = 0
+        self.rows = self._batch_bytes = self._first_line = self._second_line = self._last_line = 0
+        self.row_bytes_max = 0
         self.header: Header | None = None
         self._first: list[bytes] = []
+        self._last: list[bytes] = []
         self._batch: dict[int, list[bytes]] = {}
         self._columns: list[ColumnValues] = []
         """The values below the first row."""
@@ -77,6 +92,7 @@ class Survey:
         if self._is_strict and (len(values) > len(header.names) or not all(header.names)):
             header.check_names(line, values)
         self.rows += 1
+        self.row_bytes_max, self._last_line, self._last = max(self.row_bytes_max, len(row)), line, values
         if self.rows == 1:
             self.header, self._first_line, self._first = header, line, values
             self._columns = [ColumnValues() for _ in header.names]
@@ -93,16 +109,17 @@ class Survey:
             column.add(values, lines, self._file)
         self._batch, self._batch_bytes = {}, 0
 
-    def finish(self, columns: dict[str, ColumnValues], choice: Doubtful | None, *, is_header_known: bool) -> int | None:
-        """Adds the values to `columns`, and returns the first row's line if that is left out. Raises MalformedInput."""
+    def finish(self, columns: dict[str, ColumnValues], choice: Doubtful | None, *, is_header_known: bool) -> set[int]:
+        """Adds the values to `columns`, and returns the lines that are left out. Raises MalformedInput."""
         if (header := self.header) is None:
-            return None
+            return set()
         self._count()
         line, skips = self._first_line, False
         if self._has_names_in_first_row(header, is_header_known=is_header_known):
             skips = is_skipped(choice, line, "a row of names or units", f"--header {line} if it has the names, ")
         if not is_header_known and any(
-            kind_of(name) in NUMBERS or _WITHOUT_LETTERS.fullmatch(name) for name in header.names
+            kind_of(name) in NUMBERS or _WITHOUT_LETTERS.fullmatch(name) or _ADDRESS.fullmatch(name)
+            for name in header.names
         ):
             raise MalformedInput(
                 f"line {header.line} looks like data instead of column names: use --header {header.line} if it has the "
@@ -113,7 +130,14 @@ class Survey:
                 column = columns.setdefault(name, ColumnValues())
                 column.add([] if skips else self._first[at : at + 1], [line], self._file)
                 column.merge(below)
-        return line if skips else None
+        skips_last = self._ends_with_sums() and is_skipped(choice, self._last_line, "a row of totals")
+        return {one for one, is_left_out in ((line, skips), (self._last_line, skips_last)) if is_left_out}
+
+    def _ends_with_sums(self) -> bool:
+        if self.rows <= 2 or self.rows == self._rows_max or self._last[0] or not self._first[0]:
+            return False
+        kinds = {kind_of(value.decode("utf-8", "replace")) for value in self._last if value}
+        return self._columns[0].counts[Kind.empty] == 1 and kinds <= NUMBERS
 
     def _has_names_in_first_row(self, header: Header, *, is_header_known: bool) -> bool:
         texts = [value.decode("utf-8", "replace") for value in self._first]

@@ -15,11 +15,11 @@ Pure: this module does no I/O.
 import codecs
 import enum
 import json
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from decimal import Decimal
 
-from magnetar.cli.input.doubts import Doubtful, Survey, is_skipped, is_total
+from magnetar.cli.input.doubts import Doubtful, Survey, is_note, is_skipped, is_total
 from magnetar.cli.input.errors import MalformedInput
 from magnetar.cli.input.later_headers import LaterHeaders
 from magnetar.cli.input.table import FENCE, IS_FENCE, UNKNOWN, Header, HeaderSearch
@@ -60,7 +60,7 @@ class Reading:
         decimal_mark: The decimal mark that an option names.
         are_numbers: Whether a CSV column is numbers, if an option or the topic decides that.
         marks: The decimal mark of each column that is sent as numbers, as the first pass has found it.
-        skipped_line: The line of a first row that the first pass has found to be no data.
+        skipped_lines: The lines of the rows that the first pass has found to be no data.
     """
 
     format: Format = Format.lines
@@ -75,7 +75,7 @@ class Reading:
     is_named_compressed: bool = False
     are_numbers: Mapping[str, bool] = field(default_factory=dict)
     marks: Mapping[str, str] = field(default_factory=dict)
-    skipped_line: int | None = None
+    skipped_lines: Collection[int] = ()
 
 
 class Rows:
@@ -95,6 +95,7 @@ class Rows:
         has_added_line_feeds: Whether a line feed was added after each carriage return of the input.
         _has_mark: Whether the current CSV row began with a byte order mark.
         _any_row: Whether a row after the header, or a JSON value, has been seen.
+        _table_end: The last line of the last CSV row that was no note.
         _rest: The current incomplete line.
         _pending: The lines of an incomplete CSV row. `_pending_bytes` is their total size.
     """
@@ -117,6 +118,7 @@ class Rows:
         self._search = HeaderSearch(reading.key_column, reading.separator, reading.header_line)
         self._message_bytes_max = reading.message_bytes_max
         self._any_row = False
+        self._table_end = 0
         self._rest = bytearray()
         self._pending: list[bytes] = []
         self._pending_bytes = 0
@@ -171,8 +173,15 @@ class Rows:
         if not self._any_row:
             self._any_row = True
             self._search.check_first_row(header, number, row)
-            return number == self._reading.skipped_line
-        return is_total(header.dialect, row) and is_skipped(self._reading.doubtful, number, "a row of totals")
+            self._table_end = number
+            return number in self._reading.skipped_lines
+        is_set_apart = number > self._table_end + 1 and number - row.count(b"\n") > self._table_end + 1
+        if self._sent_as is SentAs.json and is_note(header, row, is_set_apart=is_set_apart):
+            return is_skipped(self._reading.doubtful, number, "a note")
+        self._table_end = number
+        return number in self._reading.skipped_lines or (
+            is_total(header.dialect, row) and is_skipped(self._reading.doubtful, number, "a row of totals")
+        )
 
     def _end(self) -> None:
         if self._pending:

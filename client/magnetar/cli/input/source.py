@@ -1,6 +1,7 @@
 """Reads the messages for `produce` from a file, a pipe, a terminal or the command line.
 
 CSV files are read twice. The first pass finds doubtful rows and the columns of numbers, before anything is sent.
+If a message may be too large or may not fit a schema, a pass in between builds all messages and discards them.
 """
 
 import asyncio
@@ -13,6 +14,8 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, S
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, ExitStack, aclosing, contextmanager, nullcontext
 from dataclasses import replace
+from functools import partial
+from itertools import chain, islice
 from typing import IO
 
 from magnetar.cli.framework.command import EXIT_ERROR, EXIT_USAGE, CommandFailed
@@ -32,11 +35,20 @@ END_OF_INPUT = "Ctrl-Z and Enter" if sys.platform == "win32" else "Ctrl-D"
 COLUMNS_SHOWN_MAX = 6
 READ_BYTES = 1 << 20
 CONSOLE_BYTES = 8192
+ROWS_PER_TURN = 1000
+"""The number of rows after which a check lets the event loop handle signals and connections."""
 FORMATS = {".csv": Format.csv, ".tsv": Format.csv, ".jsonl": Format.jsonl, ".ndjson": Format.jsonl}
 PIPE_WAIT_S = 5.0
 PIPE_BYTES_MAX = 1 << 30
 """A pipe may never end, so its first pass stops at this size, or when it has waited PIPE_WAIT_S for more rows."""
 COMPRESSED_ENDINGS = (".gz", ".zst")
+ESCAPED_BYTES_MAX = 6
+"""The most bytes that one byte of a value, or one character of a name, takes in JSON."""
+FIELD_BYTES_MAX = 8
+"""The most bytes that JSON adds to a field, as in `"":null,`."""
+
+type Check = Callable[[bytes], object]
+"""Raises MalformedInput if a payload cannot be sent."""
 
 
 class InputFailed(CommandFailed):
@@ -67,6 +79,12 @@ class _Pipe:
     def rewind(self) -> None:
         self._copy.seek(0)
 
+    def copied(self) -> Iterator[bytes]:
+        """Yields what the first pass has read, and then b"" if that is the whole input."""
+        yield from iter(lambda: self._copy.read(READ_BYTES), b"")
+        if self._next is not None and self._next.done() and not self._next.result():
+            yield b""
+
     async def read(self) -> bytes:
         if data := self._copy.read(READ_BYTES):
             return data
@@ -87,14 +105,16 @@ def format_of(files: Sequence[str]) -> Format:
     return found
 
 
-async def read_files(files: Sequence[str], reading: Reading, count: int | None, progress: bool) -> AsyncIterator[Group]:
+async def read_files(
+    files: Sequence[str], reading: Reading, count: int | None, progress: bool, check: Check | None = None
+) -> AsyncIterator[Group]:
     """Like `read_messages`, for one file after another. The encoding and the header are found anew in each."""
     if len(files) > 1:
         _check_readable(files)
     with ExitStack() as stack:
         inputs: list[tuple[Reading, _Pipe | None]] = [(reading, None)] * len(files)
         if reading.format is Format.csv:
-            inputs = await _first_pass(files, reading, count, stack)
+            inputs = await _first_pass(files, reading, count, stack, check)
         for file, (found, pipe) in zip(files, inputs, strict=True):
             if count == 0 and len(files) > 1:
                 return
@@ -108,18 +128,18 @@ async def read_files(files: Sequence[str], reading: Reading, count: int | None, 
 
 
 async def _first_pass(
-    files: Sequence[str], reading: Reading, count: int | None, stack: ExitStack
+    files: Sequence[str], reading: Reading, count: int | None, stack: ExitStack, check: Check | None
 ) -> list[tuple[Reading, _Pipe | None]]:
     """Checks CSV files, and returns how to read each of them. Raises InputFailed."""
     is_json, is_known = reading.sent_as is SentAs.json, (reading.header_line or reading.key_column) is not None
     columns, separators, first = dict[str, ColumnValues](), set[bytes](), None
-    found: list[tuple[int | None, _Pipe | None]] = []
+    found: list[tuple[set[int], _Pipe | None, Survey]] = []
     for file in files:
         pipe, place = _pipe(file, stack), f"{file}: " if len(files) > 1 else ""
         survey = Survey(place, count, is_strict=is_json)
         with _refusing(place):
             await _survey(file, pipe, TextInput(reading, survey), survey, count)
-            found.append((survey.finish(columns, reading.doubtful, is_header_known=is_known), pipe))
+            found.append((survey.finish(columns, reading.doubtful, is_header_known=is_known), pipe, survey))
         count = None if count is None else count - survey.rows
         if survey.header is not None:
             first = first or survey.header.names
@@ -127,7 +147,36 @@ async def _first_pass(
             separators.add(survey.header.dialect.separators)
     with _refusing():
         marks = decimal_marks(columns, reading.are_numbers, separators, reading.decimal_mark) if is_json else {}
-    return [(replace(reading, marks=marks, skipped_line=line), pipe) for line, pipe in found]
+    inputs = [(replace(reading, marks=marks, skipped_lines=lines), pipe) for lines, pipe, _ in found]
+    for file, (own, pipe), (lines, _, survey) in zip(files, inputs, found, strict=True):
+        if check is not None or _message_bytes_bound(survey) > reading.message_bytes_max:
+            with _refusing(f"{file}: " if len(files) > 1 else ""):
+                await _try_messages(file, pipe, TextInput(own), survey.rows - len(lines), check)
+    return inputs
+
+
+def _message_bytes_bound(survey: Survey) -> int:
+    """Returns a size that no message exceeds. A key repeats a part of its row."""
+    names = () if survey.header is None else survey.header.names
+    fields = sum(ESCAPED_BYTES_MAX * len(name) + FIELD_BYTES_MAX for name in names)
+    return (ESCAPED_BYTES_MAX + 1) * survey.row_bytes_max + fields + 1
+
+
+async def _try_messages(file: str, pipe: _Pipe | None, text: TextInput, count: int, check: Check | None) -> None:
+    """Builds and checks the first messages of an input. Raises MalformedInput."""
+    with _opened(file) if pipe is None else nullcontext(pipe.descriptor) as descriptor:
+        chunks = chain(iter(partial(_read_now, descriptor), b""), [b""]) if pipe is None else pipe.copied()
+        messages = (one for data in chunks for payloads, _ in text.feed(data) for one in payloads)
+        for row, payload in enumerate(islice(messages, count), 1):
+            try:
+                if check is not None:
+                    check(payload)
+            except MalformedInput as error:
+                raise MalformedInput(f"row {row} below the header: {error}") from None
+            if row % ROWS_PER_TURN == 0:
+                await asyncio.sleep(0)
+    if pipe is not None:
+        pipe.rewind()
 
 
 def _pipe(file: str, stack: ExitStack) -> _Pipe | None:
