@@ -117,6 +117,20 @@ def address():
 
 
 @pytest.mark.process
+async def test_flink_reads_a_compacted_topic_as_a_table_unless_its_history_is_wanted(address):
+    async with connect(address) as client:
+        await client.admin.topics.create("plans")
+        await client.admin.topics.policy("plans", cleanup="compact")
+        async with client.producer("plans") as producer:
+            await producer.send(b'{"id":1}', key="1")
+        await send(client, "signups", [{"id": 1}], None)
+        plans, signups = await describe_topic(client, "plans"), await describe_topic(client, "signups")
+    choices = [(plans, None), (plans, False), (signups, None), (signups, True)]
+    are_tables = ["upsert-kafka" in flink_table(topic, None, "", by_key=by_key) for topic, by_key in choices]
+    assert are_tables == [True, False, False, True]
+
+
+@pytest.mark.process
 async def test_a_topic_outside_the_kafka_namespace_is_refused(address):
     async with connect(address) as client:
         for name, schema in (("orders", None), ("bills", Schema.avro(json.dumps(record("Bill", id="long"))))):

@@ -288,7 +288,12 @@ def ddl(
     column: Annotated[
         list[str] | None, typer.Option(metavar="NAME=TYPE", help="Declare the type of a column, such as id=BIGINT.")
     ] = None,
-    table: Annotated[bool, typer.Option("--table", help="Read only the newest row of each key.")] = False,
+    table: Annotated[
+        bool | None,
+        typer.Option(
+            "--table/--stream", help="Read the newest row of each key, as for a compacted topic, or all rows."
+        ),
+    ] = None,
     unknown_fields: Annotated[
         UnknownFieldsOption | None,
         typer.Option(help="What a job does with a field that its table lacks. With a schema, the default is fail."),

@@ -4,6 +4,7 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from magnetar.client import Client, InvalidArgument, Schema
+from magnetar.client._tooling.admin import is_compacted
 from magnetar.client._tooling.schemas import VALUE_SUFFIX, schemas_by_id
 from magnetar.client._tooling.values import full_topic
 from magnetar.client.schema import schema_id_of
@@ -33,6 +34,7 @@ class EngineTopic(NamedTuple):
     columns: TopicColumns
     rows: Sequence[InputRow] = ()
     schemas: Mapping[int, tuple[Schema, Mapping[str, Schema]]] = {}
+    is_compacted: bool = False
 
 
 async def describe_topic(client: Client, topic: str, declared: Mapping[str, str] | None = None) -> EngineTopic:
@@ -45,7 +47,8 @@ async def describe_topic(client: Client, topic: str, declared: Mapping[str, str]
     found = await schemas_by_id(client, ids)
     schemas = {id: found[id] for id in ids if id in found}
     newest = columns_in(*[*schemas.values()][-1]) if schemas else NO_SCHEMA
-    return EngineTopic(topic.rpartition("/")[2], columns_of(topic, rows, newest, declared), rows, schemas)
+    columns = columns_of(topic, rows, newest, declared)
+    return EngineTopic(topic.rpartition("/")[2], columns, rows, schemas, await is_compacted(client, topic))
 
 
 async def _schema_ids(client: Client, topic: str) -> list[int]:
