@@ -148,5 +148,6 @@ def _result(client: sync.Client, query: str, options: QueryOptions) -> pa.Table:
 
 def _with_arguments(text: str) -> str:
     """Replaces the options of `magnetar sql` in an error message by the corresponding arguments."""
+    text = re.sub(r"--column '([^=]+)=([^']+)'", r'columns={"\1": "\2"}', text)
     text = re.sub(r"--column (\S+)=(\w+)", r'columns={"\1": "\2"}', text)
     return re.sub("|".join(_ARGUMENTS), lambda found: _ARGUMENTS[found[0]], text)

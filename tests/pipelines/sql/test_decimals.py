@@ -7,6 +7,7 @@ from decimal import ROUND_HALF_UP, Decimal, localcontext
 import duckdb
 import pytest
 
+from magnetar.client import InvalidArgument
 from magnetar.client.sync import connect
 from magnetar.pipelines import Pipeline, read_sql, write_table
 from magnetar.pipelines._sql.decimals import exact_query
@@ -178,6 +179,14 @@ def database():
         ("SELECT TRY_CAST(text || 'x' AS numeric) FROM t", None),
         ("SELECT text = n OR text IN (3, 4) OR n = '3.4' FROM t", False),
         ("SELECT text = 3.40 AND text <> '3.40' FROM t", True),
+        ("SELECT n >= '3.4' OR p <= '10.246' OR '10.254' <= p FROM t", False),
+        ("SELECT n BETWEEN '3.4' AND '4' OR n IN ('3.4', '5') FROM t", False),
+        ("SELECT p BETWEEN '10.246' AND 11 AND p < '10.254' AND text > '10.5' AND d > '0.5' FROM t", True),
+        ("SELECT percentile_cont(0.5) WITHIN GROUP (ORDER BY x) FROM (SELECT p AS x FROM t UNION SELECT 0)", 5.125),
+        ("SELECT max(quantile_cont) FROM (SELECT quantile_cont(p, 0.5) OVER () AS quantile_cont FROM t)", 10.25),
+        ("SELECT quantile_cont(x, 0.25) FROM (SELECT p AS x FROM t UNION ALL SELECT 0)", 2.5625),
+        ("SELECT COLUMNS('^n$') / 2 FROM t", 1.5),
+        ("SELECT avg(COLUMNS('^p$')::DOUBLE) FROM t", 10.25),
         ("SELECT n / 2 + n / 1.5 + p / 1::DOUBLE FROM t", 13.75),
         ("SELECT column_type FROM (DESCRIBE SELECT p / 2 FROM t)", "DECIMAL(38,12)"),
     ],
@@ -186,6 +195,17 @@ def test_no_expression_rounds_a_decimal_or_a_text_to_fit(database, query, wanted
     found = database.sql(exact_query(database, query, is_mirrored=False))
     [[value]] = found.fetchall()
     assert (value, type(value), found.columns) == (wanted, type(wanted), database.sql(query).columns)
+
+
+@pytest.mark.parametrize("item", ["avg(COLUMNS('^[pn]$'))", "sum(COLUMNS('^[pd]$')) / count(*)", "COLUMNS('^n$') / p"])
+def test_several_columns_at_once_are_not_divided_as_floats(database, item):
+    with pytest.raises(InvalidArgument, match="name each column"):
+        exact_query(database, f"SELECT {item} FROM t", is_mirrored=False)
+
+
+def test_a_quoted_number_that_was_never_rounded_is_no_reason_for_a_rebuild(database):
+    query = "SELECT n FROM t WHERE p > '9.99' AND n = '3.0'"
+    assert exact_query(database, query, is_mirrored=False, widens=False) == query
 
 
 def test_a_constant_is_a_decimal_in_a_query_of_a_mirrored_table(database):
@@ -201,8 +221,10 @@ def test_a_row_divides_by_its_own_type_and_a_join_does_not_round_text():
     pipeline.sql("SELECT price / qty AS each FROM t", to="each")
     pipeline.sql("SELECT a.code, count(*) AS n FROM u a JOIN u b ON a.code = b.number GROUP BY ALL", to="joined")
     pipeline.sql("SELECT id, avg(price) OVER (PARTITION BY 1 ORDER BY id) AS mean FROM t", to="means", key="id")
+    pipeline.sql("SELECT id FROM t WHERE id >= '1.4'", to="later")
     codes = [{"code": "2.4", "number": 2}, {"code": "2", "number": 7}]
     found = run(pipeline, {"t": [{"id": 1, "price": 1, "qty": 3}, {"id": 2, "price": 2, "qty": 0.5}], "u": codes})
     assert found["each"] == [{"each": 0.333333333333}, {"each": 4}]
+    assert found["later"] == [{"id": 2}]
     assert found["joined"] == [{"code": "2", "n": 1}]
     assert by_id(found["means"]) == {1: [1], 2: [Decimal("1.5")]}

@@ -11,6 +11,7 @@ operands, which only DuckDB's binder knows:
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
+from copy import deepcopy
 from typing import Any, NamedTuple, TypeAlias
 
 import duckdb
@@ -40,6 +41,7 @@ _SHIFT_MAX = 22
 _DIVISIONS, _AVERAGES = ("/", "//", "divide"), ("avg", "mean")
 _UNIFYING = ("%", "mod", "greatest", "least", "list_value", "ifnull", "OPERATOR_COALESCE", "ARRAY_CONSTRUCTOR")
 _EQUALITY = re.compile(r"COMPARE_((NOT_?)?(EQUAL|IN)|(NOT_)?DISTINCT_FROM)|nullif")
+_ORDERING = re.compile(r"COMPARE_((LESS|GREATER)THAN(OREQUALTO)?|BETWEEN)")
 _FRACTION = re.compile(r"-?(\d*)\.(\d*)")
 
 _Slot: TypeAlias = tuple[Any, str | int]
@@ -70,7 +72,7 @@ def exact_query(connection: duckdb.DuckDBPyConnection, query: str, *, is_mirrore
         widens: Whether to make the changes that only prevent overflows.
 
     Raises:
-        InvalidArgument: The types of the query's decimals cannot be found.
+        InvalidArgument: The query divides decimals in a way that cannot be rewritten.
     """
     tree = syntax_tree(query)
     if shown := [one for one in nodes(tree) if one.get("type") == "SHOW_REF" and one["query"]]:
@@ -85,7 +87,8 @@ def exact_query(connection: duckdb.DuckDBPyConnection, query: str, *, is_mirrore
     counts_constants = is_mirrored or not tables
     has_decimals = counts_constants or bool(re.search(r"(?i)DECIMAL|NUMERIC|\bDEC\b|read_\w+\(", f"{query} {tables}"))
     rewriter = _Rewriter(tree, has_decimals=has_decimals, widens=widens)
-    if not any(map(rewriter.operands, nodes(tree))):
+    divides_columns = has_decimals and any(map(_divides_columns, nodes(tree)))
+    if not divides_columns and not any(map(rewriter.operands, nodes(tree))):
         return query
     with connection.cursor() as cursor:
         try:
@@ -93,6 +96,8 @@ def exact_query(connection: duckdb.DuckDBPyConnection, query: str, *, is_mirrore
             cursor.sql(query)
         except duckdb.Error:  # The caller reports what is wrong with the query.
             return query
+        if divides_columns:
+            _check_columns(cursor, deepcopy(tree))
         if has_decimals and not counts_constants and any(one.get("kind") == "NUMERIC" for one in nodes(tree)):
             rewriter.find_constant_divisions(cursor)
         rewriter.find_types(cursor)
@@ -104,6 +109,21 @@ def create_views(cursor: duckdb.DuckDBPyConnection, tables: Mapping[str, Mapping
     for name, types in tables.items():
         nulls = ", ".join(f"NULL::{type} AS {quoted(column)}" for column, type in types.items() if column != INDEX)
         cursor.execute(f"CREATE TEMP VIEW {quoted(name)} AS SELECT {nulls}")
+
+
+def _divides_columns(node: Node) -> bool:
+    return _name(node) in (*_DIVISIONS, *_AVERAGES) and _has_columns(node)
+
+
+def _check_columns(cursor: duckdb.DuckDBPyConnection, tree: Node) -> None:
+    """Refuses to divide decimals with COLUMNS(), whose columns would each need their own form. It changes the tree."""
+    for node in list(filter(_divides_columns, nodes(tree))):
+        for one in (one for one in node["arguments"] if one["expression"]["class"] != "CONSTANT"):
+            _replace((one, "expression"), f"struct_extract(struct_pack({OWN}0 := a, p := $1::INT), '{OWN}0')")
+    if any(type.kind == "DECIMAL" for _, type in _marked_types(serialized_plan(cursor, tree))):
+        raise InvalidArgument(
+            "COLUMNS() would divide or average decimals as floats: name each column, or cast the operands to DOUBLE"
+        )
 
 
 class _Rewriter:
@@ -155,8 +175,14 @@ class _Rewriter:
             groups = [[(node, "child"), *one] for one in _result_columns(node["subquery"]["node"])[:1]]
         elif _EQUALITY.fullmatch(name):
             groups = [given or [(node, "left"), (node, "right")]]
+        elif _ORDERING.fullmatch(name):  # DuckDB refuses to order a number and text that is not a constant.
+            sides: list[_Slot] = [(node, one) for one in ("left", "right", "input", "lower", "upper") if one in node]
+            groups = [sides] if _has_quoted_fraction(sides) else []
         elif not self._has_decimals:
             return []
+        elif name == "quantile_cont":
+            ordered = node.get("order_bys", {}).get("orders")
+            groups = [[(ordered[0], "expression")] if ordered else given[:1]]
         elif name in (*_DIVISIONS, *_AVERAGES, *_UNIFYING, "median") or (name == "*" and self._widens):
             groups = [given]
         elif name == "CASE_EXPR":
@@ -165,7 +191,7 @@ class _Rewriter:
             groups = [] if node["type_expr"]["children"] else [[(node, "child")]]
         elif name == "SET_OPERATION_NODE" and node["setop_type"] != "UNION_BY_NAME":
             groups = _result_columns(node)
-        return [one for one in groups if one and not any(_is_opaque(parent[field]) for parent, field in one)]
+        return [one for one in groups if one and not _is_opaque(one)]
 
     def built(self, *, marks: bool) -> Node:
         return dict(self._built(self._tree, 0, marks))
@@ -215,6 +241,10 @@ def _rewritten(
     is_decimal = all(one.is_exact for one in types) and any(one.kind == "DECIMAL" for one in types)
     if name == "OPERATOR_CAST":
         return _as_decimal(node, types[0], widens=widens)
+    if name == "quantile_cont":  # DuckDB would truncate the result to the operand's places. PostgreSQL gives a float.
+        if is_decimal:
+            _replace(slots[0], "a::DOUBLE")
+        return None
     if name in _DIVISIONS:
         return _quotient(*operands, *(one.places for one in types)) if is_decimal and may_divide else None
     if name in (*_AVERAGES, "median"):
@@ -229,13 +259,16 @@ def _rewritten(
         if is_decimal and max(one.digits for one in types) <= _SHORT_DIGITS < sum(one.digits for one in types):
             _replace(slots[0], f"a::DECIMAL({DIGITS_MAX}, {types[0].places})")
         return None
-    compares = name == "SUBQUERY" or _EQUALITY.fullmatch(name)
+    compares = name == "SUBQUERY" or _EQUALITY.fullmatch(name) or _ORDERING.fullmatch(name)
     exact, places = [one for one in types if one.is_exact], max(one.places for one in types)
     rounds = (name == "SUBQUERY" or not compares) and any(
         one.digits - one.places + places > DIGITS_MAX for one in exact
     )
-    for slot, type in zip(slots, types, strict=True):
+    for slot, type, operand in zip(slots, types, operands, strict=True):
         if compares and exact and type.kind == "VARCHAR":
+            text = operand["literal"]["text"] if operand["class"] == "CONSTANT" else ""
+            if text and not widens and len(text.partition(".")[2].rstrip("0")) <= places:
+                continue
             _replace(slot, f"a::DECIMAL({DIGITS_MAX}, {_TEXT_PLACES})")
         elif rounds and type.kind == "DECIMAL" and type.places < places and "DOUBLE" not in (one.kind for one in types):
             _replace(slot, f"a::DECIMAL({DIGITS_MAX}, {places})")
@@ -293,10 +326,21 @@ def _is_constant(node: Node) -> bool:
     return not any(column_path(one) or _name(one) == "count_star" for one in nodes(node))
 
 
-def _is_opaque(operand: Node) -> bool:
-    """Returns whether an operand shows that its group needs no change, or cannot be marked."""
-    is_text = operand["class"] == "CONSTANT" and operand["literal"]["kind"] == "STRING"
-    return operand["class"] == "STAR" or _name(operand) == "row" or (is_text and _constant_type(operand) == _UNKNOWN)
+def _has_columns(node: Node) -> bool:
+    return any(one.get("class") == "STAR" and one["columns"] for one in nodes(node, subqueries=False))
+
+
+def _has_quoted_fraction(group: Sequence[_Slot]) -> bool:
+    return any(_constant_type(parent[field]).kind == "VARCHAR" for parent, field in group)
+
+
+def _is_opaque(group: Sequence[_Slot]) -> bool:
+    """Returns whether the operands show that they need no change, or cannot be marked."""
+    operands = [parent[field] for parent, field in group]
+    if any(one["class"] == "STAR" or _name(one) == "row" or _has_columns(one) for one in operands):
+        return True
+    has_text = any(one["class"] == "CONSTANT" and one["literal"]["kind"] == "STRING" for one in operands)
+    return has_text and not _has_quoted_fraction(group)
 
 
 def _result_columns(query: Node) -> list[list[_Slot]]:
