@@ -25,7 +25,7 @@ class CursorDelta(_message.Message):
     def __init__(self, changes: _Optional[_Iterable[_Union[CursorChange, _Mapping]]] = ...) -> None: ...
 
 class CursorChange(_message.Message):
-    __slots__ = ("subscription", "created", "deleted", "acked", "seeked_to", "held", "settled", "finished_to", "seeks", "positions")
+    __slots__ = ("subscription", "created", "deleted", "acked", "seeked_to", "held", "settled", "finished_to", "seeks", "positions", "finished_ranges")
     SUBSCRIPTION_FIELD_NUMBER: _ClassVar[int]
     CREATED_FIELD_NUMBER: _ClassVar[int]
     DELETED_FIELD_NUMBER: _ClassVar[int]
@@ -36,6 +36,7 @@ class CursorChange(_message.Message):
     FINISHED_TO_FIELD_NUMBER: _ClassVar[int]
     SEEKS_FIELD_NUMBER: _ClassVar[int]
     POSITIONS_FIELD_NUMBER: _ClassVar[int]
+    FINISHED_RANGES_FIELD_NUMBER: _ClassVar[int]
     subscription: str
     created: CursorCreated
     deleted: bool
@@ -46,7 +47,8 @@ class CursorChange(_message.Message):
     finished_to: int
     seeks: int
     positions: int
-    def __init__(self, subscription: _Optional[str] = ..., created: _Optional[_Union[CursorCreated, _Mapping]] = ..., deleted: bool = ..., acked: _Optional[_Union[CursorAcked, _Mapping]] = ..., seeked_to: _Optional[int] = ..., held: _Optional[_Union[CursorHold, _Mapping]] = ..., settled: _Optional[_Union[TransactionSettled, _Mapping]] = ..., finished_to: _Optional[int] = ..., seeks: _Optional[int] = ..., positions: _Optional[int] = ...) -> None: ...
+    finished_ranges: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, subscription: _Optional[str] = ..., created: _Optional[_Union[CursorCreated, _Mapping]] = ..., deleted: bool = ..., acked: _Optional[_Union[CursorAcked, _Mapping]] = ..., seeked_to: _Optional[int] = ..., held: _Optional[_Union[CursorHold, _Mapping]] = ..., settled: _Optional[_Union[TransactionSettled, _Mapping]] = ..., finished_to: _Optional[int] = ..., seeks: _Optional[int] = ..., positions: _Optional[int] = ..., finished_ranges: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class CursorHold(_message.Message):
     __slots__ = ("tag", "ranges")
@@ -147,7 +149,7 @@ class CursorReturned(_message.Message):
     def __init__(self, offsets: _Optional[bytes] = ..., count: _Optional[int] = ..., due_us: _Optional[int] = ..., lost: bool = ..., slots: _Optional[bytes] = ..., time_us: _Optional[int] = ..., leases: _Optional[bytes] = ..., excused: _Optional[int] = ...) -> None: ...
 
 class CursorSnapshotPart(_message.Message):
-    __slots__ = ("snapshot_id", "part", "parts", "cursors", "producers", "producers_covered_offset", "transactions", "finished_to")
+    __slots__ = ("snapshot_id", "part", "parts", "cursors", "producers", "producers_covered_offset", "transactions", "finished_to", "finished_ranges")
     SNAPSHOT_ID_FIELD_NUMBER: _ClassVar[int]
     PART_FIELD_NUMBER: _ClassVar[int]
     PARTS_FIELD_NUMBER: _ClassVar[int]
@@ -156,6 +158,7 @@ class CursorSnapshotPart(_message.Message):
     PRODUCERS_COVERED_OFFSET_FIELD_NUMBER: _ClassVar[int]
     TRANSACTIONS_FIELD_NUMBER: _ClassVar[int]
     FINISHED_TO_FIELD_NUMBER: _ClassVar[int]
+    FINISHED_RANGES_FIELD_NUMBER: _ClassVar[int]
     snapshot_id: int
     part: int
     parts: int
@@ -164,7 +167,8 @@ class CursorSnapshotPart(_message.Message):
     producers_covered_offset: int
     transactions: _containers.RepeatedCompositeFieldContainer[TransactionPiece]
     finished_to: int
-    def __init__(self, snapshot_id: _Optional[int] = ..., part: _Optional[int] = ..., parts: _Optional[int] = ..., cursors: _Optional[_Iterable[_Union[CursorState, _Mapping]]] = ..., producers: _Optional[_Iterable[bytes]] = ..., producers_covered_offset: _Optional[int] = ..., transactions: _Optional[_Iterable[_Union[TransactionPiece, _Mapping]]] = ..., finished_to: _Optional[int] = ...) -> None: ...
+    finished_ranges: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, snapshot_id: _Optional[int] = ..., part: _Optional[int] = ..., parts: _Optional[int] = ..., cursors: _Optional[_Iterable[_Union[CursorState, _Mapping]]] = ..., producers: _Optional[_Iterable[bytes]] = ..., producers_covered_offset: _Optional[int] = ..., transactions: _Optional[_Iterable[_Union[TransactionPiece, _Mapping]]] = ..., finished_to: _Optional[int] = ..., finished_ranges: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class CursorState(_message.Message):
     __slots__ = ("subscription", "subscription_id", "type", "floor", "acked", "delivery_counts", "seeks", "returned", "outgoing", "positions", "holds")

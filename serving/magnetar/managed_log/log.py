@@ -174,7 +174,7 @@ class ManagedLog:
             or max(cursor.returned.last_offset, *cursor.outgoing.offsets, -1) >= end
             or any(ranges[-1][1] > end for ranges in cursor.holds.values())
         ]
-        reached = max(self._cursors.covered_offset, table.finished_mark)
+        reached = max(self._cursors.covered_offset, table.finished_mark, *(one[1] for one in table.marked_ranges[-1:]))
         if not beyond and reached <= end and not self.transactions.reaches_beyond(end):
             return
         self.transactions.truncate(end)
@@ -245,6 +245,10 @@ class ManagedLog:
     def unfinished_from(self) -> int:
         """The first offset that is kept and not finished (see `cursors/cursor.py`)."""
         return max(self.kept_from, self._cursors.table.finished_to)
+
+    def finished_ranges(self) -> tuple[Range, ...]:
+        """Returns the finished messages that follow an unfinished one, in ascending order."""
+        return self._cursors.table.finished_ranges()
 
     @property
     def end_offset(self) -> int:
@@ -489,7 +493,13 @@ class ManagedLog:
         return MappingProxyType(self._cursors.table.cursors)
 
     async def create_cursor(
-        self, name: str, subscription_id: int, type: SubscriptionType, floor: int, seeks: int = 0
+        self,
+        name: str,
+        subscription_id: int,
+        type: SubscriptionType,
+        floor: int,
+        seeks: int = 0,
+        acked: Sequence[Range] = (),
     ) -> Cursor:
         """Creates the cursor or returns the existing one. The cursor is durable on return.
 
@@ -499,12 +509,14 @@ class ManagedLog:
             floor: The initial ack floor. It is clamped to the offset range of the log.
             seeks: The number of subscription seeks that `floor` already reflects. An existing cursor keeps its own
                 number.
+            acked: The messages above `floor` that the cursor skips.
         """
         self._cursors.check_changeable()
         table = self._cursors.table
         if name not in table.cursors or table.cursors[name].subscription_id != subscription_id:
             self._remember_finished()
         if table.create(name, subscription_id, type, self._into_log(floor), seeks):
+            table.ack(name, 0, acked)
             await shield(self._cursors.persist_changes())
         else:
             await shield(self._cursors.pending_write())
@@ -611,7 +623,7 @@ class ManagedLog:
 
     def _remember_finished(self) -> None:
         if self._shard.remembers_finished():
-            self._cursors.table.mark_finished(self._cursors.table.finished_to)
+            self._cursors.table.mark_finished(self._cursors.table.finished_to, self.finished_ranges())
 
     def _into_log(self, offset: int) -> int:
         return max(self.trimmer.start_offset, min(offset, self.end_offset))

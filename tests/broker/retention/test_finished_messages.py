@@ -87,6 +87,46 @@ async def test_messages_stay_finished_at_the_next_owner(cluster, broker, client,
         assert await work(later, "second", 1) == [3]
 
 
+async def finish(client, name, count, left, **options):
+    """Receives `count` messages, and acknowledges all but those with the numbers in `left`."""
+    async with client.queue_consumer(TOPIC, subscription=name, **options) as queue:
+        messages = [await queue.receive(timeout=PATIENCE_S) for _ in range(count)]
+        await asyncio.gather(*(queue.ack(one) for one in messages if int(one.payload) not in left))
+
+
+@pytest.mark.parametrize("ending", ["none", "stop", "kill"])
+@pytest.mark.parametrize("event", ["rename", "delete"])
+async def test_a_job_that_keeps_failing_does_not_make_a_new_queue_repeat_later_ones(
+    cluster, broker, client, event, ending
+):
+    await send(client, range(10))
+    await client.admin.subscriptions.create(TOPIC, "other")
+    await finish(client, "first", 10, {1, 5})
+    await finish(client, "other", 10, {5, 7})
+    if event == "delete":
+        await client.admin.subscriptions.create(TOPIC, "history", start=EARLIEST)
+        for name in "first", "other", "history":
+            await client.admin.subscriptions.delete(TOPIC, name)
+    await send(client, [10])
+    if ending == "stop":
+        await broker.stop()
+    elif ending == "kill":
+        await cluster.kill(broker)
+        await cluster.end_session(broker)
+    owner = broker if ending == "none" else await cluster.start_broker("next")
+    async with connect(owner.address, timeout=PATIENCE_S) as later:
+        assert await work(later, "second", 4) == [1, 5, 7, 10]
+        assert await work(later, "all", 11, start=EARLIEST) == list(range(11))
+
+
+async def test_a_new_queue_gets_what_a_filter_has_skipped_ahead_of_its_consumers(client):
+    async with client.producer(TOPIC) as producer:
+        for number, kind in enumerate("abab"):
+            await producer.send(b"%d" % number, properties={"kind": kind})
+    await finish(client, "first", 2, {0, 2}, where={"kind": "a"})
+    assert await work(client, "second", 4) == [0, 1, 2, 3]
+
+
 async def test_a_new_subscription_gets_the_unfinished_messages_of_split_and_merged_shards(client):
     await send(client, range(4))
     await work(client, "first", 4)

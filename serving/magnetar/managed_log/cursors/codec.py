@@ -72,6 +72,7 @@ def encode_part(part: SnapshotPart) -> bytes:
         producers_covered_offset=part.covered_offset,
         transactions=map(_store_transactions, part.transactions),
         finished_to=part.finished_to,
+        finished_ranges=_delta_coded(part.finished_ranges),
     )
     return cursor_pb2.CursorEntry(snapshot=stored).SerializeToString()
 
@@ -133,7 +134,7 @@ def _store_change(change: CursorChange) -> cursor_pb2.CursorChange:
         settled = cursor_pb2.TransactionSettled(tag=change.tag, committed=change.committed, offsets=change.offsets)
         return cursor_pb2.CursorChange(settled=settled)
     if isinstance(change, FinishedTo):
-        return cursor_pb2.CursorChange(finished_to=change.offset)
+        return cursor_pb2.CursorChange(finished_to=change.offset, finished_ranges=_delta_coded(change.ranges))
     stored = cursor_pb2.CursorChange(subscription=change.subscription)
     match change:
         case CursorCreated():
@@ -163,7 +164,7 @@ def _load_change(stored: cursor_pb2.CursorChange) -> CursorChange:
     if stored.HasField("settled"):
         return TransactionSettled(stored.settled.tag, stored.settled.committed, stored.settled.offsets)
     if stored.HasField("finished_to"):
-        return FinishedTo(stored.finished_to)
+        return FinishedTo(stored.finished_to, tuple(_ranges(stored.finished_ranges)))
     name = _name(stored.subscription)
     match stored.WhichOneof("change"):
         case "created":
@@ -326,7 +327,8 @@ def _load_part(stored: cursor_pb2.CursorSnapshotPart) -> SnapshotPart:
     pieces = tuple(_load_piece(piece) for piece in stored.cursors)
     place, covered = (stored.snapshot_id, stored.part, stored.parts), stored.producers_covered_offset
     transactions = tuple(map(_load_transactions, stored.transactions))
-    return SnapshotPart(*place, pieces, tuple(stored.producers), covered, transactions, stored.finished_to)
+    finished = stored.finished_to, tuple(_ranges(stored.finished_ranges))
+    return SnapshotPart(*place, pieces, tuple(stored.producers), covered, transactions, *finished)
 
 
 def _load_piece(stored: cursor_pb2.CursorState) -> CursorPiece:

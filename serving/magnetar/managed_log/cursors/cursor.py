@@ -14,16 +14,16 @@ Rules:
 4. A transaction can *hold* messages of a cursor. They become acknowledged if the transaction commits. A seek drops the
    cursor's holds, which has the same effect as if the transactions had committed just before the seek.
    `transactions.py` tracks the messages that transactions publish.
-5. A message is *finished* once the shard has a subscription that clients can see, and the floors of all of them have
-   passed it. It stays finished. Only a cursor's creation, seek or deletion can lower the lowest floor, so the offset is
-   stored just before those changes, and acknowledgements cost nothing extra.
+5. A message is *finished* once the shard has a subscription that clients can see, and all of them have acknowledged
+   it. It stays finished. Only a cursor's creation, seek or deletion can undo that, so the finished messages are stored
+   just before those changes, and acknowledgements cost nothing extra.
 
 Pure: this module does no I/O.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from itertools import batched
+from itertools import batched, islice
 
 from pyroaring import BitMap64
 
@@ -134,9 +134,10 @@ class CursorHeld:
 
 @dataclass(frozen=True, slots=True)
 class FinishedTo:
-    """The messages below this offset are finished (rule 5)."""
+    """The messages below this offset and in these ranges are finished (rule 5)."""
 
     offset: int
+    ranges: tuple[Range, ...] = ()
 
 
 CursorChange = CursorCreated | CursorDeleted | CursorAcked | CursorSeeked | CursorHeld | TransactionSettled | FinishedTo
@@ -183,6 +184,7 @@ class SnapshotPart:
     covered_offset: int = 0
     transactions: tuple[TransactionPiece, ...] = ()
     finished_to: int = 0
+    finished_ranges: tuple[Range, ...] = ()
 
 
 class Cursor:
@@ -392,6 +394,18 @@ def _serialized(bitmap: BitMap64) -> Iterator[bytes]:
     yield from _serialized(high)
 
 
+def _runs(offsets: BitMap64) -> Iterator[Range]:
+    """Yields the ranges of consecutive offsets, in ascending order."""
+    if not offsets:
+        return
+    end, last = offsets.min(), offsets.max()
+    gaps = offsets.flip(end, last + 2)
+    while end <= last:
+        start = next(offsets.iter_equal_or_larger(end))
+        end = next(gaps.iter_equal_or_larger(start))
+        yield start, end
+
+
 def _narrow(selection: bytes, mask: bytearray) -> bytes:
     """Removes from a selection bitmap the messages whose mask byte is not 1.
 
@@ -479,12 +493,28 @@ class CursorTable:
         """The offset below which the cursors of hidden subscriptions retain no messages. It is not stored."""
         self.finished_mark = 0
         """The stored part of `finished_to`."""
+        self.marked_ranges: tuple[Range, ...] = ()
+        """The stored part of `finished_ranges`."""
 
     @property
     def finished_to(self) -> int:
         """The offset below which all messages are finished (rule 5)."""
         floors = (cursor.floor for name, cursor in self.cursors.items() if not is_hidden(name))
         return max(self.finished_mark, min(floors, default=0))
+
+    def finished_ranges(self) -> tuple[Range, ...]:
+        """Returns the first RANGES_PER_CHANGE ranges of finished messages above `finished_to`."""
+        visible = (cursor for name, cursor in self.cursors.items() if not is_hidden(name))
+        by_floor = sorted(visible, key=lambda cursor: cursor.floor)
+        finished = by_floor[0].acked.copy() if by_floor else BitMap64()
+        for cursor in by_floor[1:]:
+            needed = finished - cursor.acked
+            needed.remove_range(0, cursor.floor)
+            finished -= needed
+        for start, end in self.marked_ranges:
+            finished.add_range(start, end)
+        finished.remove_range(0, self.finished_to)
+        return tuple(islice(_runs(finished), RANGES_PER_CHANGE))
 
     @property
     def waiting(self) -> bool:
@@ -512,11 +542,11 @@ class CursorTable:
         self._queue(CursorCreated(subscription, subscription_id, type, floor, seeks))
         return True
 
-    def mark_finished(self, offset: int) -> None:
-        """Sets the stored part of `finished_to`. The caller queues a further change, and stores both."""
-        if offset != self.finished_mark:
-            self.finished_mark = offset
-            self._waiting.append(FinishedTo(offset))
+    def mark_finished(self, offset: int, ranges: tuple[Range, ...] = ()) -> None:
+        """Sets the finished messages that are stored. The caller queues a further change, and stores both."""
+        if (offset, ranges) != (self.finished_mark, self.marked_ranges):
+            self.finished_mark, self.marked_ranges = offset, ranges
+            self._waiting.append(FinishedTo(offset, ranges))
 
     def delete(self, subscription: str) -> None:
         self.cursor(subscription)
@@ -685,7 +715,7 @@ class CursorTable:
                 self.transactions.apply(change)
                 self._end_holds(change.tag, change.committed)
             case FinishedTo():
-                self.finished_mark = change.offset
+                self.finished_mark, self.marked_ranges = change.offset, change.ranges
 
     def _apply_created(self, change: CursorCreated) -> None:
         found = self.cursors.get(change.subscription)
@@ -742,6 +772,7 @@ class CursorTable:
                 covered_offset,
                 tuple(item for item in content if isinstance(item, TransactionPiece)),
                 self.finished_mark,
+                self.marked_ranges if part == len(contents) - 1 else (),
             )
             for part, content in enumerate(contents)
         ]
@@ -790,7 +821,7 @@ class CursorReplay:
             table.unite(piece)
         for of_transactions in (piece for part in parts for piece in part.transactions):
             table.transactions.unite(of_transactions)
-        table.finished_mark = parts[-1].finished_to
+        table.finished_mark, table.marked_ranges = parts[-1].finished_to, parts[-1].finished_ranges
         self.table = table
         self.has_gaps = False
         self.producers = [chunk for part in parts for chunk in part.producers]

@@ -648,7 +648,9 @@ class SubscribedShard:
         moved = None
         if cursor is None:
             floor = self.log.start_offset if was_lost else await self._starts.beginning(record)
-            await self.log.create_cursor(record.name, record.subscription_id, record.type, floor, record.seeks)
+            # A filter acknowledges messages far ahead of its consumers, and nobody has handled those.
+            acked = [] if was_lost or self._filter_records else await self._starts.finished(record)
+            await self.log.create_cursor(record.name, record.subscription_id, record.type, floor, record.seeks, acked)
         elif cursor.seeks < record.seeks:
             async with self.seeking.cursor_moves:
                 moved = await self.seeking.move_cursor(

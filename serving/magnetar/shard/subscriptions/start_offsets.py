@@ -5,6 +5,7 @@ from collections.abc import Awaitable, Callable
 from magnetar.catalog.errors import RETRY_AFTER_MS
 from magnetar.catalog.layout import shard_of
 from magnetar.catalog.topics import TopicCatalog
+from magnetar.managed_log.cursors.redeliveries import Range
 from magnetar.managed_log.log import ManagedLog
 from magnetar.metadata.model.records import (
     Anchor,
@@ -13,6 +14,7 @@ from magnetar.metadata.model.records import (
     ShardState,
     StartPosition,
     SubscriptionRecord,
+    SubscriptionType,
 )
 from magnetar.node.rpc import unavailable
 from magnetar.shard.subscriptions.lineage import ancestors, is_born_later, was_sealed_before
@@ -69,6 +71,19 @@ class StartOffsets:
             if self._now_us() > kept_from_us:
                 floor = min(floor, await self._log.offset_at(kept_from_us))
         return floor
+
+    async def finished(self, record: SubscriptionRecord) -> list[Range]:
+        """Returns the finished messages that a new queue skips after its beginning.
+
+        One job that keeps failing holds the beginning back, and the jobs after it must not run again.
+        """
+        if record.start is not Anchor.UNFINISHED or record.type is SubscriptionType.STREAM:
+            return []
+        ranges, limit = self._log.finished_ranges(), self._log.end_offset
+        kept_from_us = (record.begun_us or record.created_us) + int(LATEST_BEFORE_S * 1e6)
+        if ranges and self._now_us() > kept_from_us:
+            limit = await self._log.offset_at(kept_from_us)
+        return [(start, min(end, limit)) for start, end in ranges if start < limit]
 
     def cold_start_us(self, record: SubscriptionRecord) -> int | None:
         """Returns the time that `beginning` may have to look up in the object store, if there is one."""
