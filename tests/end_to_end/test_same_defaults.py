@@ -2,6 +2,8 @@
 
 import asyncio
 import inspect
+import subprocess
+import sys
 
 from magnetar.client import Backoff, Client, DeadLetter, connect, sync
 from magnetar.client.app import shared
@@ -75,3 +77,5 @@ def test_every_queue_consumer_has_the_same_delivery_defaults():
     # Django's workers declare their consumers with the shared client, which connects only when it runs them.
     declared = shared("127.0.0.1:1").queue_consumer("jobs", subscription="s", dead_letter=DeadLetter())
     assert declared._options.keys() & wanted.keys() == {"dead_letter"}
+    program = "from magnetar.integrations.django.tasks import OPTIONS; print(OPTIONS['RETRY_DELAY'])"
+    assert float(subprocess.check_output([sys.executable, "-c", program])) == BACKOFF.first
