@@ -275,6 +275,20 @@ async def test_no_message_beyond_the_ttl_is_delivered_first_after_a_takeover(
         assert (await consumer.receive()).payload == b"new"
 
 
+@pytest.mark.parametrize("kind", ["stream", "queue"])
+async def test_no_message_beyond_the_ttl_is_delivered_to_a_new_subscription(broker: Broker, kind: str) -> None:
+    async with connect(broker.address, timeout=PATIENCE_S) as client:
+        await client.admin.topics.create("short")
+        await client.admin.topics.policy("short", ttl=1e-6, retention=timedelta(days=1))
+        await publish(client, "short")
+        await followed(broker, "short")
+        async with getattr(client, f"{kind}_consumer")("short", subscription="s") as consumer:
+            await client.admin.topics.policy("short", ttl=0)
+            await followed(broker, "short")
+            await publish(client, "short", [b"new"])
+            assert (await consumer.receive()).payload == b"new"
+
+
 async def test_the_ttl_and_retention_empty_shards_that_were_split(broker: Broker) -> None:
     async with connect(broker.address, timeout=PATIENCE_S) as client:
         await client.admin.topics.create("cut")

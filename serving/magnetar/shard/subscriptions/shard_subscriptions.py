@@ -336,6 +336,8 @@ class SubscribedShard:
                 )
         applied = self._applied_records.get(record.name, record)
         await self.ensure_cursor(record)
+        if self.log.keeping.ttl_us and not self.log.archive.has_evicted:
+            await self.expire()  # A new cursor can begin at stored messages that have expired.
         self._unused.used.add(record.name)
         opened = self._subscription(record)
         if applied.subscription_id == record.subscription_id and applied.key_order_changes > record.key_order_changes:
@@ -343,7 +345,7 @@ class SubscribedShard:
         opened.is_new = record.created_us >= began_us
         if isinstance(opened, QueueSubscription):
             opened.after_grace = partial(self._drop_expired, record.name)
-        else:
+        if not (isinstance(opened, QueueSubscription) and opened.in_grace_period):
             self._drop_expired(record.name)
         return opened
 
