@@ -676,11 +676,16 @@ class Pipeline:
                     f"step with the same target: combine the steps in one query (steps=`{other.name}, {step.name}`)"
                 )
         writers = [one for one in (*self.steps, step) if one.target == step.target]
-        is_shared = len(writers) > 1 and step.target in self.sinks
-        if is_shared and any(isinstance(one, SqlStep) and one.is_changing and not one.keys for one in writers):
-            raise InvalidArgument(
-                f"several steps write to a table whose rows change: pass key= to the table (target=`{step.target}`)"
-            )
+        if len(writers) > 1 and any(isinstance(one, SqlStep) and one.is_changing and not one.keys for one in writers):
+            if step.target in self.sinks:
+                raise InvalidArgument(
+                    f"several steps write to a table whose rows change: pass key= to the table (target=`{step.target}`)"
+                )
+            if any({*one.topics} != {*step.topics} for one in writers):
+                raise InvalidArgument(
+                    "steps that read different topics may have the same keys, and would replace each other's results: "
+                    f"select a column that tells them apart, and name all key columns with key= (topic=`{step.target}`)"
+                )
         self.steps.append(step)
 
 

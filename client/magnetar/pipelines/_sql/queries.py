@@ -33,6 +33,7 @@ from magnetar.pipelines._sql.query_results import target_type
 from magnetar.pipelines._sql.row_queries import RowQuery, check_columns, explained
 from magnetar.pipelines._sql.running.step import RunningStep
 from magnetar.pipelines._sql.running.table_keys import learn_table_key
+from magnetar.pipelines._sql.running.upserts import deletions_first
 from magnetar.pipelines._sql.tables import LOADED_ROWS, Table
 from magnetar.pipelines._sql.window_steps import WindowStep
 from magnetar.pipelines._sql.windows import LATE
@@ -416,9 +417,11 @@ class Queries:
         table = self._tables[topic]
         without_key = table.change(part.rows, part.table)
         dead = dict([one for step in self.windows for one in step.change(topic, table.versions, part.rows)])
-        for one in self._running:
-            if topic in one.step.topics:
-                results[one.step.name] += one.add(topic, table.newest, part.rows, dead, table.changed_keys)
+        readers = [one for one in self._running if topic in one.step.topics]
+        for target in dict.fromkeys(one.step.target for one in readers):
+            writers = [one for one in readers if one.step.target == target]
+            found = [one.add(topic, table.newest, part.rows, dead, table.changed_keys) for one in writers]
+            results[writers[0].step.name] += deletions_first(found)
         return dead | dict(without_key)
 
     def _add(

@@ -10,6 +10,7 @@ import json
 from collections.abc import Mapping, Sequence
 from datetime import datetime
 from hashlib import blake2b
+from itertools import chain, takewhile
 from typing import Any
 
 from magnetar.pipelines._model.functions import StepResult, step_result
@@ -92,6 +93,15 @@ class Upserts:
         is_taken = self._keys.get(key) is not None
         self._keys.changes[key] = ""
         return is_taken
+
+
+def deletions_first(results: Sequence[Sequence[StepResult]]) -> list[StepResult]:
+    """Merges the results that several steps have for the same rows and one target. Each step's order is kept.
+
+    A key can move from one step's results to another's. In the order of the steps, its deletion could come last.
+    """
+    first = [list(takewhile(lambda one: not one.payload, some)) for some in results]
+    return [*chain(*first), *chain(*(some[len(gone) :] for some, gone in zip(results, first, strict=True)))]
 
 
 def _row_key(id: str) -> str:
