@@ -160,3 +160,19 @@ async def test_windows_behind_a_step_count_the_backlog_of_every_shard(client, ta
     assert await read(client, f"{name}_out", "minute") == wanted[:-1]
     await run(client, pipeline, close_windows=True)
     assert await read(client, f"{name}_out", "minute") == wanted
+
+
+async def test_a_run_that_closes_all_windows_joins_their_results_only_then(client):
+    pipeline = Pipeline("imported")
+    for topic in ("imported", "imported_joined"):
+        pipeline.stream(topic, time="seen")
+    pipeline.sql("SELECT id, count(*) AS n FROM imported GROUP BY id", every="1 minute", to="imported_minutes")
+    pipeline.sql("SELECT id, max(n) AS peak FROM imported_minutes GROUP BY id", to="imported_peaks")
+    pipeline.sql("SELECT id, peak, seen FROM imported JOIN imported_peaks USING (id)", to="imported_joined")
+    pipeline.sql("SELECT id, sum(peak) AS total FROM imported_joined GROUP BY id", every="1 hour", to="imported_out")
+    rows = [{"id": minute % 2, "seen": f"2025-01-01T00:0{minute}:30Z"} for minute in (0, 1, 2, 2, 2)]
+    await send(client, "imported", rows)
+    await run(client, pipeline, close_windows=True)
+    wanted = [{"id": 0, "total": 12}, {"id": 1, "total": 1}]
+    assert await read(client, "imported_out", "id") == wanted
+    assert sorted(testing.run(pipeline, {"imported": rows})["imported_out"], key=str) == wanted

@@ -569,9 +569,10 @@ class PipelineInstance:
             return False
         await self._close_last_windows()
         for step in self._pipeline.queries:
-            if self._options.close_windows and step.size is not None:
+            if self._options.close_windows and (step.size is not None or step.name in self._catch_up.held):
                 if await self._catch_up.has_unread_results():
                     return False
+                self._catch_up.held.discard(step.name)
                 await self._in_thread(self._steps.close_all, step.name)
                 await self.close_windows()
         return not await self._catch_up.has_unread_results()

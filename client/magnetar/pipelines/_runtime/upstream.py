@@ -22,3 +22,11 @@ def deferred_joins(pipeline: Pipeline) -> list[SqlStep]:
     """Returns the queries without windows that join a stream with a table that earlier steps compute from streams."""
     joins = (step for step in pipeline.queries if step.streams and not step.every_us)
     return [step for step in joins if upstream(pipeline, (one.topic for one in step.tables)) - {*pipeline.tables}]
+
+
+def behind_windows(pipeline: Pipeline) -> set[str]:
+    """Returns the names of the deferred joins whose tables come from windows, and of the queries that they feed."""
+    windowed = {step.target for step in pipeline.queries if step.every_us}
+    joins = [step for step in deferred_joins(pipeline) if windowed & upstream(pipeline, (t.topic for t in step.tables))]
+    joined = {step.target for step in joins}
+    return {step.name for step in pipeline.queries if step in joins or joined & upstream(pipeline, step.topics)}

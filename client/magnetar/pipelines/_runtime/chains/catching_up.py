@@ -10,6 +10,7 @@ close them.
    commit records that the join still needs them (see `_state/deferred_rows.py`). It later reads them from their topic.
 3. An earlier step mixes the rows of all its shards, so its results do not show whether a window is complete. Windows
    behind a step close up to a *barrier*, once every shard upstream has passed it and the results have been read.
+4. A run that ends by closing all windows can wait for them. A join with their results is *held* until then.
 
 A step reads only the results of earlier steps, so the recursion ends.
 """
@@ -32,7 +33,7 @@ from magnetar.pipelines._runtime.rows import by_batch
 from magnetar.pipelines._runtime.run_state import RunOptions
 from magnetar.pipelines._runtime.sources import PipelineSources
 from magnetar.pipelines._runtime.steps import StepsOfRun
-from magnetar.pipelines._runtime.upstream import deferred_joins, upstream
+from magnetar.pipelines._runtime.upstream import behind_windows, deferred_joins, upstream
 from magnetar.pipelines._state.deferred_rows import deferred_offsets, steps_with_deferred_rows
 from magnetar.pipelines._state.store import PipelineState
 from magnetar.pipelines.pipeline import Pipeline
@@ -102,6 +103,8 @@ class CatchUp:
         joined = (table.topic for step in pipeline.queries for table in step.tables)
         self._from_tables = {one for one in joined if upstream(pipeline, [one]) <= {*pipeline.tables}}
         """The tables that can be settled without receiving the rows of streams."""
+        self.held = behind_windows(pipeline) if options.close_windows and not options.wait else set()
+        """The steps that neither join deferred rows nor close windows. The instance removes them one by one."""
 
     async def update_tables(self, messages: Sequence[Message]) -> None:
         """Settles the tables that these stream messages are about to be joined with."""
@@ -124,11 +127,13 @@ class CatchUp:
         if not self._own:
             return False
         await self._publishing.arrived()
-        return bool(steps_with_deferred_rows(self._state)) or bool(
+        return bool(steps_with_deferred_rows(self._state) - self.held) or bool(
             await self._sources.still_expected(await self._sources.confirmed_ends(sorted(self._own)))
         )
 
     async def _continue(self, step: SqlStep, *, waits: bool = False) -> None:
+        if step.name in self.held:
+            return
         await self._join(step)
         if (windows := self._windows.get(step.name)) is not None:
             for _ in range(2):  # The first barrier may be an old one.
