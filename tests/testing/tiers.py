@@ -32,6 +32,7 @@ FILES = {
         "console/browser/*",
         "pipelines/sinks/test_full_sinks.py",
         "pipelines/mirror/test_changed_sources.py",
+        "pipelines/mirror/test_generated_chains.py",
         "pipelines/mirror/test_giving_way.py",
         "pipelines/mirror/test_m*",
         "pipelines/mirror/test_selection.py",
