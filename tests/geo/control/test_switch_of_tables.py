@@ -20,7 +20,7 @@ async def lose_first_key(regions: Regions, cleanup: str = "compact") -> None:
     await admin.topics.policy(TOPIC, geo_subscriptions=[BILLING])
     await publish(regions.east, [0])
     await admin.geo.verify(NAMESPACE, max_lag=60)
-    await (await regions.west.client()).admin.subscriptions.create(TOPIC, "local")
+    await (await regions.west.client()).admin.subscriptions.create(TOPIC, "local", start="latest")
     await trim(*open_shards(regions.west))
     await admin.topics.policy(TOPIC, cleanup=cleanup)
 

@@ -20,7 +20,7 @@ async def test_after_a_topic_has_failed_no_producer_opens_for_another_one():
 
     class Topics:
         @asynccontextmanager
-        async def producer(self, target, *, name):
+        async def producer(self, target, *, name, sequence_gaps):
             if target == "away":
                 await opening.wait()
                 raise RetriableError("it is away")
@@ -58,7 +58,7 @@ async def test_results_leave_before_the_next_rows_are_handled():
 
     class Topics:
         @asynccontextmanager
-        async def producer(self, target, *, name):
+        async def producer(self, target, *, name, sequence_gaps):
             yield Sender()
 
     async def stream():
