@@ -199,7 +199,7 @@ def test_names_with_dots_and_namespaces_refer_to_topics(client):
         ("FROM page-views", {}, 'write "page-views"'),
         ("SHOW TABLES", {}, "magnetar topics list"),
         ("DELETE FROM {0}", {}, "must be a SELECT"),
-        ("FROM {0}", {"tables": ["other"]}, "tables= must name a topic that the query reads"),
+        ("FROM {0}", {"tables": ["other"]}, "must name different topics that the query reads"),
         ("FROM {0}", {"memory": "much"}, "must be a size"),
         ("SELECT _offset FROM {0} NATURAL JOIN {0} b", {}, "join with USING"),
     ],

@@ -246,7 +246,7 @@ def test_a_row_uses_as_much_state_with_many_keys_as_with_few(name, monkeypatch):
         ("FROM users WHERE (id, id) NOT IN (SELECT k, x FROM s)", "use EXISTS or NOT EXISTS"),
         ("SELECT a.k FROM s a, s b WHERE a.k = b.k OR a.x = b.x", "without an equality"),
         ("SELECT a.k FROM s a JOIN s b ON a.k < b.k", "without an equality"),
-        ("SELECT a.k FROM s a JOIN s b ON a.k::VARCHAR = b.k", "compares VARCHAR with BIGINT"),
+        ("SELECT a.k FROM s a JOIN s b ON a.k::VARCHAR = b.k::DOUBLE", "compares VARCHAR with DOUBLE"),
         ("SELECT a.k FROM s a ANTI JOIN s b ON a.k = b.x", "ANTI JOIN"),
         ("SELECT a.k FROM s a ASOF JOIN s b ON a.t >= b.t", "ASOF JOIN"),
         ("SELECT a.k FROM s a LEFT JOIN s b ON a.k = b.x", "need a key"),
