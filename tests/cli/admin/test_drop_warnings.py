@@ -22,7 +22,7 @@ from testing.console_text import HERE, forms_of, main_text
 
 DROPPING_CHANGES = [
     ("retention", {"retention": "forever"}, "7d"),
-    ("retention", {"retention": "7d"}, None),
+    ("retention", {"retention": "30d"}, None),
     ("retention_bytes", {"retention": "7d"}, "1GB"),
     ("ttl", {"ttl": "never"}, "30d"),
     ("quota_bytes", {"quota_action": "drop-oldest"}, "1GB"),
@@ -144,7 +144,7 @@ def test_all_interfaces_ask_before_a_dropping_change(
 
     text, printed = preview(cli, topic, **({name: value} if value else {"unset": label}))
     assert text.startswith(f" Notice The change of {label} can drop messages of {topic}.")
-    assert f"Changed settings setting value source former value {label} {value or ''}" in text
+    assert f" {label} {value or ''}" in text.partition("Changed settings setting value source former value")[2]
 
     assert printed[-1] == "--yes"
     assert cli.call(*printed[:-1]).code != 0

@@ -91,7 +91,8 @@ async def test_a_stream_delivers_in_order_and_acknowledges_cumulatively(client: 
 
 
 async def test_latest_is_where_the_subscription_was_when_the_block_was_entered(client: Client, hundred: Shard) -> None:
-    async with client.stream_consumer("clicks", subscription="s") as consumer, client.producer("clicks") as producer:
+    consumer = client.stream_consumer("clicks", subscription="s", start="latest")
+    async with consumer, client.producer("clicks") as producer:
         await producer.send(b"100")
         assert numbers([await consumer.receive(timeout=5)]) == [100]
 

@@ -31,7 +31,7 @@ async def waiting(client: Client) -> int:
 
 async def test_a_subscription_is_moved_skipped_and_deleted(browser: httpx.AsyncClient, client: Client) -> None:
     await publish(client, 7)
-    await client.admin.subscriptions.create("orders", "mailer")
+    await client.admin.subscriptions.create("orders", "mailer", start="latest")
     planned, done = await change(browser, f"{MAILER}/change/move", to="earliest")
     assert "mailer would be moved to earliest. " in planned
     assert "1 7 0 7 messages to redeliver" in planned

@@ -14,6 +14,8 @@ def dropping_keys(before: Values, after: Values) -> list[str]:
     """Returns the keys because of which a change of a topic's effective policy can drop messages."""
     stricter = [key for key, one in POLICY_KEYS.items() if one.keeps and one.keeps(after) < one.keeps(before)]
     changed = [key for key, one in POLICY_KEYS.items() if one.keeps and before[key] != after[key]]
+    if "cleanup" in changed:  # The default retention applies only without compaction, so it changes too.
+        changed = [key for key in changed if key != "retention"]
     # One key can tighten the limit of another. For example, without `retention_bytes`, `retention = 0` keeps nothing.
     return [key for key in stricter if key in changed] or (changed if stricter else [])
 
