@@ -68,3 +68,18 @@ async def test_a_dotted_name_neither_creates_a_topic_nor_reads_events_as_a_table
         await producer.send(b'{"n": 1}', key="7")
     with pytest.raises(InvalidArgument, match="no mirror writes to this topic"):
         await PipelineRun(shop.client, pipeline, wait=False).run()
+
+
+async def test_a_second_pipeline_sums_the_current_decimals_that_a_function_has_passed_on(shop):
+    first, second = Pipeline(shop.name), Pipeline(f"{shop.name}_sum")
+    first.each(shop.topic, to=f"{shop.name}_clean", name="clean")(lambda row: row)
+    second.sql(
+        f"SELECT 1 AS id, count(*) AS n, sum(price) AS total FROM {shop.name}_clean", to=Postgres(shop.dsn, "s", "id")
+    )
+    shop.sql("CREATE TABLE t (id int PRIMARY KEY, price numeric(9,2)); INSERT INTO t VALUES (1, 5), (2, 6), (3, 7)")
+    for change in ("SELECT 1", "UPDATE t SET price = id / 10.0", "DELETE FROM t WHERE id = 3"):
+        shop.sql(change)
+        await shop.run()
+        for pipeline in (first, second):
+            await PipelineRun(shop.client, pipeline, wait=False).run()
+        assert shop.sql("SELECT n, total FROM s") == shop.sql("SELECT count(*), sum(price) FROM t")

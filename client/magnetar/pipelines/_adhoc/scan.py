@@ -33,7 +33,7 @@ from magnetar.client.positions import ShardPosition, Start, parsed_position
 from magnetar.pipelines._adhoc.topic_rows import TopicRows
 from magnetar.pipelines._runtime.debezium_history import NOTICE, stop_cause
 from magnetar.pipelines._runtime.rows import ReceivedRows, by_batch
-from magnetar.pipelines._runtime.samples import registered_columns, sample_of
+from magnetar.pipelines._runtime.samples import registered_columns, result_types, sample_of
 from magnetar.pipelines._runtime.topic_schemas import TopicSchemas
 from magnetar.pipelines._state.processed_rows import has_lost_beginning
 from magnetar.pipelines.pipeline import SAMPLE_ROWS
@@ -94,7 +94,7 @@ class TopicScan:
         elif self._schemas.changed(messages):
             self.rows.learn(_group_of(messages), await registered_columns(self._client, self._topic))
         else:
-            self.rows.learn(_group_of(messages))
+            self.rows.learn(_group_of(messages), await result_types(self._client, self._topic))
 
     def _reader(self, *, follows: bool) -> Reader[Any]:
         stop = None if follows else LATEST

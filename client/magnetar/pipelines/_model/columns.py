@@ -19,10 +19,10 @@ import duckdb
 import pyarrow as pa
 
 from magnetar.client.errors import InvalidArgument
-from magnetar.pipelines._model.converters import Rules, to_array
+from magnetar.pipelines._model.converters import Rules, fits, to_array
 from magnetar.pipelines._model.evolution.mirrored import TABLE
 from magnetar.pipelines._model.evolution.names import respelled
-from magnetar.pipelines._model.evolution.versions import recast, replaces
+from magnetar.pipelines._model.evolution.versions import recast, replaces, types_for
 from magnetar.pipelines._model.field_paths import Field, fields_in
 from magnetar.pipelines._model.functions import InputRow
 from magnetar.pipelines._model.guards import Guard
@@ -193,14 +193,21 @@ class TopicColumns:
                     if name in self.fixed:
                         _note_units(types[name], value, name, inference)
                     elif name in types:
-                        types[name] = inference.widened(types[name], value, name)
+                        types[name] = inference.widened(self._start(types[name], name, value), value, name)
                     elif name.lower() in names or name in hidden or not _can_be_column(name):
                         hidden |= {name} if len(hidden) < COLUMNS_MAX else set()
                     elif len(types) <= COLUMNS_MAX:
                         names.add(name.lower())
-                        types[name] = inference.widened(NULL, value, name)
+                        types[name] = inference.widened(self._start(NULL, name, value), value, name)
         wider = {name: type_name(type) for name, type in types.items() if name not in known or type != known[name]}
         return replace(self, types={**self.types, **wider}, units=inference.units, hidden=frozenset(hidden))
+
+    def _start(self, known: ValueType, name: str, value: Any) -> ValueType:
+        """Gives a column without a type that of a pipeline's results, unless this value shows that it is outdated."""
+        if not self.schema.results or known != NULL or (type := self.schema.results.get(name)) is None:
+            return known
+        plain = from_json(json_text(value))
+        return next((one for one in (type, *types_for(type)) if fits(one, plain, name)), known)
 
     def with_new(self, rows: Iterable[InputRow]) -> TopicColumns:
         """Returns the columns with the new fields of these rows, at any depth. Known types do not become JSON."""
@@ -279,6 +286,10 @@ def find_columns(
 
     sample = [InputRow(row) if isinstance(row, bytes) else row for row in rows]
     columns = TopicColumns({}).with_schema(registered).widened(sample, Inference((), {}, may_be_json, is_sample=True))
+    if mixed := {name for name in registered.results if "JSON" in columns.types.get(name, "")}:
+        # These columns also have rows from before an edit, or from another program.
+        results = {name: type for name, type in registered.results.items() if name not in mixed}
+        return find_columns(sample, time=time, declared=declared, registered=replace(registered, results=results))
     columns = columns.declared({name: check_type(name, type) for name, type in (declared or {}).items()}, time)
     if len(columns.types) > COLUMNS_MAX:
         raise InvalidArgument(f"the rows have more than {COLUMNS_MAX} different columns")

@@ -58,6 +58,8 @@ class TopicSchema:
     """Returns whether a decoded row is valid. None if every row that can be decoded is valid."""
     ended: str = field(default="", compare=False)
     """Why a mirror no longer writes to the topic, or "" for any other topic."""
+    results: Mapping[str, ValueType] = field(default_factory=dict, compare=False)
+    """The types of the results that pipelines publish. They replace inference, and never change a known column."""
 
 
 NO_SCHEMA = TopicSchema()

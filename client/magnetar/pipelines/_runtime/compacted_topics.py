@@ -8,6 +8,7 @@ from magnetar.client import AlreadyExists, Client, InvalidArgument, NotAuthorize
 from magnetar.client._tooling.admin import is_compacted
 from magnetar.pipelines._runtime.debezium_rows import is_change_of_table
 from magnetar.pipelines._runtime.recovery.repairs import InputChanged
+from magnetar.pipelines._runtime.result_topics import IS_TABLE, described_results
 from magnetar.pipelines._runtime.rows import first_rows
 from magnetar.pipelines._state.checkpoint import StateRow
 from magnetar.pipelines._state.outbox import is_sink, last_number
@@ -20,17 +21,25 @@ KINDS = "input-kinds"
 """The key in the state that says for each input topic whether it is a table, or null until that is known."""
 
 
-async def is_table(client: Client, topic: str) -> bool | None:
-    """Returns whether a topic is compacted or has Debezium's changes of a table, or None if it may still become so."""
+async def is_table(client: Client, topic: str, *, is_own: bool = False) -> bool | None:
+    """Returns whether a topic is compacted or has the changes of a table, or None if it may still become so.
+
+    Args:
+        is_own: Whether the reader also writes the topic. Its plan must not depend on what its own run has registered.
+    """
     with suppress(TopicNotFound):
         rows = await first_rows(client, topic, 1)  # A topic gets its policy before its first message.
-        return True if await is_compacted(client, topic) else is_change_of_table(rows[0]) if rows else None
+        if await is_compacted(client, topic) or (rows and is_change_of_table(rows[0])):
+            return True
+        if rows:
+            is_keyed = rows[0].key is not None and not is_own
+            return is_keyed and bool((await described_results(client, topic)).get(IS_TABLE))
     return None
 
 
-async def _kind_of(client: Client, topic: str) -> bool | None:
+async def _kind_of(client: Client, pipeline: Pipeline, topic: str) -> bool | None:
     """Like `is_table`, but also asks for the policy, because the answer is stored and a layout may be out of date."""
-    kind = await is_table(client, topic)
+    kind = await is_table(client, topic, is_own=topic in pipeline._own_topics)
     return True if not kind and await compacted(client, [topic]) else kind
 
 
@@ -52,7 +61,7 @@ class InputKinds:
         read += [step.topic for step in pipeline.functions if step.target in pipeline._own_topics]
         for topic in dict.fromkeys(read):
             is_known = stored.get(topic) or (stored.get(topic) is False and has_read(state, topic))
-            self._kinds[topic] = stored[topic] if is_known else await _kind_of(self._client, topic)
+            self._kinds[topic] = stored[topic] if is_known else await _kind_of(self._client, pipeline, topic)
         pipeline._plan_with([topic for topic, kind in self._kinds.items() if kind])
 
     def note(self, state: PipelineState) -> None:
@@ -67,7 +76,7 @@ class InputKinds:
     async def check(self, topics: Collection[str], state: PipelineState) -> None:
         """Raises InputChanged if one of these topics has become a table. Call it before their first rows are used."""
         for topic in self.undecided.intersection(topics):
-            if kind := await _kind_of(self._client, topic):
+            if kind := await _kind_of(self._client, self._pipeline, topic):
                 raise InputChanged
             self._kinds[topic] = kind
             self.note(state)

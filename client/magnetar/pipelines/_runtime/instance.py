@@ -23,6 +23,7 @@ from magnetar.client._tooling.consumers import core_of
 from magnetar.pipelines._model.functions import InputRow, StepFailed
 from magnetar.pipelines._model.steps import SqlStep
 from magnetar.pipelines._runtime.chains.catching_up import CatchUp
+from magnetar.pipelines._runtime.chains.described_targets import DescribedTargets
 from magnetar.pipelines._runtime.chains.own_topics import skip_former_results
 from magnetar.pipelines._runtime.compacted_topics import InputKinds, compacted, create_targets
 from magnetar.pipelines._runtime.edits.edit import Edit
@@ -125,6 +126,7 @@ class PipelineInstance:
         self._log = PipelineLog(client, pipeline.name, waiting.progressed)
         self._schemas, self._kinds = TopicSchemas(client), InputKinds(client, pipeline)
         self._stale = StaleInputs(client, statistics, options.report, stack)
+        self._described = DescribedTargets(client, pipeline, options.report)
         self._publishing: Publishing
         self._has_failed = self._rows_are_ahead = False
         self._steps: StepsOfRun
@@ -597,6 +599,8 @@ class PipelineInstance:
         self._steps.add_dead_letters(self._publishing.take_dead_letters())
         self._steps.save()
         if self._state.has_changed or even_if_unchanged:
+            with self._waiting.on("the types of the results are registered"):
+                await self._described.update(self._publishing.columns)
             began = time.monotonic()
             await self._store()
             self._statistics.commits += 1

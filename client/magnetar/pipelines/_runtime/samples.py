@@ -1,15 +1,18 @@
 """Fetches the schema and the first rows of a topic, from which its columns are inferred."""
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import cache
 from typing import NamedTuple
 
-from magnetar.client import Client, MagnetarError, Schema, SchemaMismatch, TopicNotFound
+from magnetar.client import Client, InvalidArgument, MagnetarError, Schema, SchemaMismatch, TopicNotFound
 from magnetar.client._tooling.schemas import JsonValues, newest_schema
 from magnetar.pipelines._model.functions import InputRow
 from magnetar.pipelines._model.schema_columns import columns_in
-from magnetar.pipelines._model.topic_schema import NO_SCHEMA, TopicSchema
+from magnetar.pipelines._model.topic_schema import TopicSchema
+from magnetar.pipelines._model.value_types import arrow_type
+from magnetar.pipelines._runtime.result_topics import TYPES, described_results
 from magnetar.pipelines._runtime.rows import first_rows
 
 
@@ -29,7 +32,7 @@ async def sample_of(client: Client, topic: str) -> TopicSample:
     rows = await first_rows(client, topic)
     full = [row for row in rows if row.payload]
     has_schema = not full or any(row.sent is not None for row in full)
-    return TopicSample(rows, await registered_columns(client, topic) if has_schema else NO_SCHEMA)
+    return TopicSample(rows, await (registered_columns if has_schema else result_types)(client, topic))
 
 
 async def sample_if_exists(client: Client, topic: str) -> TopicSample:
@@ -44,9 +47,20 @@ async def registered_columns(client: Client, topic: str) -> TopicSchema:
     """Returns the columns of the topic's newest schema."""
     newest = await newest_schema(client, topic)
     if newest is None:
-        return NO_SCHEMA
+        return await result_types(client, topic)
     found = columns_in(*newest)
     return replace(found, accepts=_validator(*newest)) if newest[0].type == "JSON" else found
+
+
+async def result_types(client: Client, topic: str) -> TopicSchema:
+    """Returns what is known about the messages without a schema: the types that a pipeline has given its results."""
+    found = {}
+    for name, type in (await described_results(client, topic)).get(TYPES, {}).items():
+        from magnetar.pipelines._model.columns import check_type  # Functions start faster without DuckDB.
+
+        with suppress(InvalidArgument):
+            found[name] = arrow_type(check_type(name, type))
+    return TopicSchema(results=found)
 
 
 def _validator(schema: Schema, named: Mapping[str, Schema]) -> Callable[[object], bool]:

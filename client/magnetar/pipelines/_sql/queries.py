@@ -173,15 +173,20 @@ class Queries:
 
     def _schema_of(self, topic: str) -> TopicSchema:
         """Returns the columns of the results that queries write to a topic."""
+        types = self._types_of(topic)
+        writers = [step for step in self._queries if step.target == topic]
+        is_derived = bool(types) and len(writers) == 1 and topic not in self._of_functions
+        is_mirrored = is_derived and all(self._columns[one].is_mirrored for one in writers[0].topics)
+        shape = Shape(self._shapes_of(topic), source_type=TABLE if is_mirrored else "")
+        return TopicSchema(types, shape, results=self._results.published.get(topic, {}))
+
+    def _types_of(self, topic: str) -> dict[str, ValueType]:
         types: dict[str, ValueType] = {}
         for one in self._with_columns:
             for name, type in self._result_types(one) if one.step.target == topic else ():
                 with suppress(KeyError):  # `check_columns` reports a type that results cannot have.
                     types[name] = merged(types.get(name, NULL), target_type(type))
-        writers = [step for step in self._queries if step.target == topic]
-        is_derived = bool(types) and len(writers) == 1 and topic not in self._of_functions
-        is_mirrored = is_derived and all(self._columns[one].is_mirrored for one in writers[0].topics)
-        return TopicSchema(types, Shape(self._shapes_of(topic), source_type=TABLE if is_mirrored else ""))
+        return types
 
     def _shapes_of(self, topic: str) -> dict[str, Shape]:
         """Returns the original types of the results, or their items, that queries pass on to a topic as text."""
@@ -548,6 +553,9 @@ class Queries:
                 if type == "DOUBLE"
             }
             self._results.quotients.setdefault(one.step.target, set()).update(decimals & floats)
+        if not is_sink(one.step.target):
+            with suppress(InvalidArgument):  # Another step with this target may need a column that later rows add.
+                self._results.published.setdefault(one.step.target, {}).update(self._types_of(one.step.target))
         note_origins(self._connection, one.step, self._columns, self._results)
         if one.step.target in self._columns:
             self.add_columns(one.step.target, self._schema_of(one.step.target))

@@ -24,6 +24,7 @@ from magnetar.pipelines._model.deletions import has_key, key_form, named_values,
 from magnetar.pipelines._model.evolution.mirrored import NEW_KEY, OPERATION
 from magnetar.pipelines._model.evolution.versions import recast
 from magnetar.pipelines._model.functions import InputRow, StepResult, step_result
+from magnetar.pipelines._model.inference import Inference
 from magnetar.pipelines._model.json_values import LongNumber, from_json, key_text, shown, to_json
 from magnetar.pipelines._model.result_types import declared_type, has_nul, holding
 from magnetar.pipelines._model.steps import EachStep, SqlStep
@@ -37,12 +38,13 @@ from magnetar.pipelines._model.value_types import (
     ValueType,
     arrow_type,
     is_number,
+    merged,
     scalar_type,
     type_name,
 )
 from magnetar.pipelines._state.checkpoint import StateRow
 from magnetar.pipelines._state.first_results import expect_field
-from magnetar.pipelines._state.store import RESULT_COLUMNS, RESULT_KEYS, RESULTS, PipelineState
+from magnetar.pipelines._state.store import PIPELINE, RESULT_COLUMNS, RESULT_KEYS, RESULTS, PipelineState
 from magnetar.pipelines.sinks import DOCUMENT, JSON_TYPE, MISSING, MIXED, Sink, can_delete, key_columns
 from magnetar.pipelines.sinks.column_types import Column, stored_type
 from magnetar.pipelines.sinks.fitting import GENERATED, misfit
@@ -59,6 +61,12 @@ RETYPED_COLUMNS = "retyped-columns"
 
 KEY_FORMS = "key-forms"
 """The state space that lists, for each step and topic, the forms in which results have written their inputs' keys."""
+
+MULTIPLIED = "multiplied/"
+"""Precedes the name of a function in the key which says that it has returned several results for one row."""
+
+FORMS_MAX = 1000
+"""The number of different results from which the types of functions' results are inferred."""
 
 _SAME, _OTHER = b"same", b"other"
 """The stored values that say whether all results of a step have had the same keys as their input messages."""
@@ -100,6 +108,10 @@ class ResultColumns:
         """The targets of the steps that have received messages of Debezium."""
         self.quotients: dict[str, set[str]] = {}
         """The columns of each sink in which a query returns quotients of decimals."""
+        self.published: dict[str, dict[str, ValueType]] = {}
+        """The types of the results that go to each topic, as far as this instance has seen them."""
+        self._forms: set[tuple[object, ...]] = set()
+        """The names and classes of the values for which `note_types` has already run."""
         self._binary: set[tuple[str, str]] = set()
         """The sinks and columns for which a query has returned bytes from the start."""
         self._binary_columns: dict[str, set[str]] = {}
@@ -138,6 +150,25 @@ class ResultColumns:
     def note_documents(self, target: str, names: Collection[str]) -> None:
         if target in self._sinks and not {*names} <= (known := {*self.documents(target)}):
             self._state.put(DOCUMENT_COLUMNS, target, StateRow(json.dumps(sorted(known.union(names))).encode()))
+
+    def note_types(self, step: EachStep, results: Sequence[Mapping[str, Any]]) -> None:
+        """Records the types and the number of the results that a function has for one row, if they go to a topic."""
+        if step.target is None or step.target in self._sinks:
+            return
+        if len(results) > 1 and not self.has_multiplied(step):
+            self._state.put(PIPELINE, MULTIPLIED + step.name, StateRow(b"true"))
+        for result in results:
+            form = (step.target, *result, *map(type, result.values()))
+            if form not in self._forms and len(self._forms) < FORMS_MAX:
+                self._forms.add(form)
+                types = self.published.setdefault(step.target, {})
+                for name, value in result.items():
+                    known = types.get(name, NULL)
+                    found = Inference((), {}, lambda _path, _type: True).widened(known, value, str(name))
+                    types[name] = merged(known, scalar_type(value)) if found == JSON else found
+
+    def has_multiplied(self, step: EachStep) -> bool:
+        return MULTIPLIED + step.name in self._state.rows(PIPELINE)
 
     def binary_columns(self, target: str) -> Collection[str]:
         """Returns the lower-case names of the columns of a sink's table that hold bytes or lists of bytes."""
