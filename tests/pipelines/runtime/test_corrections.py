@@ -70,6 +70,13 @@ async def create_table(client, topic):
     await client.admin.topics.policy(topic, cleanup="compact")
 
 
+async def retain(client, *topics):
+    """Without a retention, a second pipeline of the last release starts after the rows that the first has finished."""
+    for topic in topics:
+        await client.admin.topics.create(topic)
+        await client.admin.topics.policy(topic, retention="1d")
+
+
 async def change(client, topic, *ages):
     """Publishes pairs of an id and an age, or deletes the id if its age is None."""
     async with client.producer(topic) as producer:
@@ -169,6 +176,7 @@ async def test_released_pipelines_are_rebuilt_or_stop_before_any_change(client, 
     async def actions():
         return {name: str((await preview_pipeline(client, program(name)))[0].steps[name].action) for name in PROGRAMS}
 
+    await retain(client, "loose", "orders")
     await create_table(client, "users")
     await change(client, "users", (1, 20), (2, 30), (3, 40), (2, 3), (3, None))
     await change(client, "loose", (1, 20), (2, 30))
@@ -226,6 +234,7 @@ async def test_released_divisions_of_decimals_become_exact_and_keep_their_column
         async with client.producer("sales") as producer:
             await producer.send(json.dumps({"id": id, "price": price}).encode())
 
+    await retain(client, "sales")
     await sell(1, 1000000)
     environment = os.environ | released_environment(tmp_path / "released") | {"MAGNETAR_SERVER": server}
     command = [sys.executable, "-c", RELEASED_RUN, tmp_path, json.dumps(programs)]
