@@ -193,14 +193,20 @@ def test_the_pipeline_continues_from_its_state(stopped, client, folder):
     with client.producer("orders") as orders:
         orders.send(b'{"id": 40, "shop": "north", "price": 40}', key="40")
         orders.send(b'{"id": 50, "shop": "test", "price": 1}', key="50")
-    assert run(stopped, folder, "-m", "magnetar", "run", "sales.py", "--no-wait").returncode == 0
+    program = folder / "sales.py"
+    declared = 'Pipeline("sales")\npipeline.stream("orders")'  # The upgrade steps begin here.
+    program.write_text(program.read_text().replace(' unmatched="delete",', "").replace('Pipeline("sales")', declared))
+    client.admin.topics.policy("large", cleanup="compact")
+    command = "-m", "magnetar", "run", "sales.py", "--no-wait", "--no-rebuild", "regions"
+    assert run(stopped, folder, *command).returncode == 0
     with client.table("totals") as totals, client.table("balances") as balances, client.table("large") as large:
         assert dict(totals) == {"north": b'{"shop":"north","spent":70}'}
         assert ([json.loads(balances[id])["so_far"] for id in ("40", "50")], sorted(large)) == (
             [70, 1000],
             ["20", "30", "40"],
         )
-    assert list(map(json.loads, payloads(client, "regions"))) == [{"id": id, "region": "eu"} for id in (10, 20, 40)]
+    joined = [json.loads(one) for one in payloads(client, "regions") if one]  # The order without a shop is deleted.
+    assert joined == [{"id": id, "region": "eu"} for id in (10, 20, 40)]
 
 
 def test_the_django_tasks_run(stopped, folder):

@@ -122,14 +122,19 @@ class Returns:
 
     def arrives(self, fetcher: SubscriptionFetcher, delivery: broker_pb2.Delivery) -> None:
         """A delivery comes to a client, which drops the messages that it holds already."""
+        batches = zip(delivery.first_offsets, delivery.batches, strict=True)
+        offsets = {
+            first + index
+            for first, batch in (batches if delivery.batches else [(delivery.first_offset, delivery.batch)])
+            for index in selection.indices(delivery.selection, parse_header(batch).count)
+        }
         for failed in self._failed.values():
             for shard, offset in list(failed):
                 if (
                     shard == fetcher.shard_id
                     and any(fetcher.belongs_to(one._core) for one in self._receivers[shard, offset])
                     and any(start <= offset < end for start, end in fetcher._progress.held())
-                    and offset - delivery.first_offset
-                    in selection.indices(delivery.selection, parse_header(delivery.batch).count)
+                    and offset in offsets
                 ):
                     del failed[shard, offset]
 

@@ -61,6 +61,7 @@ async def test_without_tombstones_a_size_limit_applies_to_each_shard(client, bro
     assert await keys(client) == {"ann", "other"}
 
 
+@pytest.mark.usefixtures("deleting_finished")
 async def test_without_tombstones_an_unacknowledged_ancestor_keeps_nothing_in_a_descendant(client, broker) -> None:
     async with client.queue_consumer(TOPIC, subscription="s", start=EARLIEST) as queue:
         await queue.receive(PATIENCE_S)
@@ -78,6 +79,7 @@ async def test_a_size_limit_deletes_the_ancestors_before_a_tombstone(client, bro
     assert await keys(client) == {"other"}
 
 
+@pytest.mark.usefixtures("deleting_finished")
 async def test_a_tombstone_stays_while_a_subscription_keeps_the_value_in_an_ancestor(client, broker) -> None:
     async with client.queue_consumer(TOPIC, subscription="s", start=EARLIEST) as queue:
         value = await queue.receive(PATIENCE_S)
