@@ -43,6 +43,10 @@ EDITS: list[Edit] = [
         'cron="* * * * *", timezone="Europe/Berlin"',
         "Remove `catch_up`. A new name waits for its next time",
     ),
+    Edit("docs/clients/kafka.md", "Kafka only", "added later", "Native producers also use the added partitions"),
+    Edit(
+        "docs/topics/definitions.md", "start earliest, type", "start unfinished, type", "Expect the new default start"
+    ),
     Edit("docs/pipelines/keys.md", "keep_key=True, ", "", "Remove `keep_key`, which is the default"),
     Edit(
         "docs/clients/idempotency.md",

@@ -240,7 +240,7 @@ async def test_a_named_producer_stores_each_sequence_once_and_fences_its_older_c
             again = [await newer.send(b"%d" % n, sequence=n) for n in range(3, 8)]
             assert again[:2] == first[3:]
             with pytest.raises(ProducerFenced):
-                await older.send(b"x", sequence=100)
+                await older.send(b"x", sequence=5)
     async with client.reader("named", stop=LATEST) as reader:
         assert [message.payload async for message in reader] == [b"%d" % n for n in range(8)]
 

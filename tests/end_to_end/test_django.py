@@ -585,7 +585,7 @@ def test_the_broken_connections_of_a_pool_fail_no_handler(shop, client, postgres
         assert stored(client, f"jobs.{subscription}.dead") == []
         workers.terminate()
         assert workers.wait(WAIT_S) == 0, shop.log
-    assert rows(postgres, "SELECT count(*) FROM shop_invoice") == [(6,)]
+    assert sorted(rows(postgres, "SELECT reference FROM shop_invoice")) == [("cc1",), ("cc2",), ("pp1",), ("pp2",)]
 
 
 def test_a_task_that_an_old_worker_does_not_have_waits_for_a_new_worker_but_not_forever(shop, client):

@@ -439,7 +439,8 @@ async def test_a_subscription_starts_where_it_was_asked_to_in_every_shard(
     async with produce() as client:
         await publish(client, low.shard_id, 10)
     await subscribe(calls, "latest", kind=metadata_pb2.SUBSCRIPTION_TYPE_STREAM)
-    await subscribe(calls, "earliest", metadata_pb2.StartPosition(earliest=True), metadata_pb2.SUBSCRIPTION_TYPE_QUEUE)
+    earliest = metadata_pb2.StartPosition(earliest=True, with_finished=True)
+    await subscribe(calls, "earliest", earliest, metadata_pb2.SUBSCRIPTION_TYPE_QUEUE)
     await subscribe(calls, "fourth", metadata_pb2.StartPosition(offset=4))
     now_us = metadata_pb2.StartPosition(time_us=1)
     await subscribe(calls, "timed", now_us)

@@ -151,13 +151,14 @@ async def test_few_urgent_messages_beside_a_backlog_of_another_consumer_hold_up_
 
 async def test_topics_take_turns(client: Client) -> None:
     for topic in ("a", "b"):
-        for number in range(3):
-            await publish(client, topic, b"%d" % number)
+        async with client.producer(topic) as producer:
+            for number in range(3):
+                await producer.send_many([b"%d" % number] * 2)  # Single messages would be joined into one batch.
     stream = client.stream_consumer(["a", "b"], subscription="s", start=EARLIEST)
     async with stream:
         await eventually(lambda: len(list(stream._core.receive_queue._ready)) == 6)
-        found = await received(stream, 6)
-    assert [payload for _, payload in found] == [b"0", b"0", b"1", b"1", b"2", b"2"]
+        found = await received(stream, 12)
+    assert b"".join(payload for _, payload in found) == b"000011112222"
 
 
 async def test_a_deleted_topic_is_left_out_and_comes_back(client: Client, caplog: pytest.LogCaptureFixture) -> None:
