@@ -100,7 +100,7 @@ async def test_a_frozen_store_delays_neither_a_takeover_nor_other_subscriptions(
 
     waiting = asyncio.create_task(first_old())
     await tiered.rounds()
-    async with tiered.client.stream_consumer(TOPIC, subscription="tail") as consumer:
+    async with tiered.client.stream_consumer(TOPIC, subscription="tail", start="latest") as consumer:
         await tiered.publish(1, 1)
         await consumer.ack(await consumer.receive())
     await tiered.policy(retention=0)

@@ -23,6 +23,7 @@ from magnetar.client import Backoff, ClientClosed, ConsumerStopped, DeadLetter, 
 from magnetar.client._core.acks import CreditBudget
 from magnetar.client._core.inbox import Inbox
 from magnetar.client._core.portal import Portal
+from magnetar.client._core.process_mark import PidMark
 from magnetar.client._fetcher.subscription_fetcher import SubscriptionFetcher
 from magnetar.client.app import shared
 from magnetar.client.sync import connect
@@ -394,9 +395,10 @@ def test_ctrl_c_at_any_point_of_a_send_stores_the_whole_message_or_nothing(clien
     assert all(len(fields) == 1 for fields in stored)
 
 
-def test_a_forked_child_cannot_post_into_the_run_of_its_parent(client, topic, monkeypatch):
-    fill(client, topic)
-    with queue_of(client, topic) as queue, monkeypatch.context() as patch:
+def test_a_forked_child_cannot_post_into_the_run_of_its_parent(server, topic, monkeypatch):
+    monkeypatch.setattr("magnetar.client._core.inbox.process_mark", PidMark)
+    with connect(server.address) as client, queue_of(client, topic) as queue, monkeypatch.context() as patch:
+        fill(client, topic)
         message = queue.receive()
         patch.setattr(os, "getpid", lambda: -1)
         with pytest.raises(ClientClosed, match="parent process"):

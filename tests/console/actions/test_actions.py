@@ -125,7 +125,7 @@ async def test_shards_are_split_and_merged_and_a_policy_is_set(browser: httpx.As
 async def test_compaction_is_turned_on_and_its_progress_is_shown(browser: httpx.AsyncClient, client: Client) -> None:
     await client.admin.topics.create("orders")
     planned, _ = await change(browser, f"{TOPIC}/change/policy", cleanup="compact", compaction_ratio="0")
-    assert "can delete the topic" in planned
+    assert "cleanup compact topic" in planned
     assert "compaction ratio 0 topic" in planned
     assert "from 0 to 1" in (await change(browser, f"{TOPIC}/change/policy", compaction_ratio="half"))[0]
     async with client.producer("orders") as producer:

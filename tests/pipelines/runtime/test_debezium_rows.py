@@ -82,7 +82,7 @@ async def test_a_value_of_a_new_type_does_not_become_a_dead_letter(copy):
     await copy(('{"id":1}', ROW))
     with pytest.raises(StepFailed, match=r"does not fit.*\bn\b"):
         await copy(('{"id":1}', b'{"id":1,"n":"6"}'))
-    assert await copy(query="SELECT id, n::BIGINT AS n FROM t", n="VARCHAR") == [(1, 6)]
+    assert await copy(query="SELECT id, n::BIGINT AS n FROM t", n="JSON") == [(1, 6)]
 
 
 def source(commit, time, snapshot="false"):
