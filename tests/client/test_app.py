@@ -375,7 +375,8 @@ def test_producers_and_workers_outlast_an_outage(server):
 def test_a_hook_encloses_each_handler_in_its_own_thread_or_task(app):
     events = []
     plain, awaited = (
-        app.queue_consumer("hooks", subscription=name, redelivery=Backoff(0.1)) for name in ("plain", "awaited")
+        app.queue_consumer("hooks", subscription=name, start="earliest", redelivery=Backoff(0.1))
+        for name in ("plain", "awaited")
     )
     app.producer("hooks").send(b"x")
 

@@ -229,10 +229,10 @@ async def test_added_partitions_with_equal_slots_and_offsets_are_told_apart(regi
         await (await site.client()).admin.topics.add_partitions(TOPIC, total=2)
     await subscribe(regions.east)
     await publish(regions.east, [7])
-    first, added = open_shards(regions.east)
-    [[batch]] = [entry.batches for entry in await first.log.read(0)]
-    added.log.on_appended = lambda _batches: None
-    added.log.append(PendingBatch(bytes(batch.batch), 1, None))
+    empty, used = sorted(shards := open_shards(regions.east), key=lambda shard: shard.log.end_offset)
+    [[batch]], added = [entry.batches for entry in await used.log.read(0)], shards[1]
+    empty.log.on_appended = lambda _batches: None
+    empty.log.append(PendingBatch(bytes(batch.batch), 1, None))
     await has_backlog(regions.west, [7, 7])
     await added.skip(BILLING, 0, 1)
     await reported(regions.east)

@@ -41,7 +41,7 @@ async def test_a_key_that_was_delayed_before_an_upgrade_is_not_overtaken(cluster
     def slots_of_header(_data, header, *_):
         return array("H", [header.min_slot]) * header.count
 
-    monkeypatch.setattr("magnetar.shard.dispatch.key_ordered.slots_of_records", slots_of_header)
+    monkeypatch.setattr("magnetar.shard.dispatch.slot_assignment.slots_of_records", slots_of_header)
     broker = await cluster.start_broker(kafka_listen="127.0.0.1:0")
     await broker.topics.create(TOPIC, 1, Partitions())
     await KafkaReader(broker).publish(record_batch([KafkaRecord(b"first", b"a")]))

@@ -98,8 +98,9 @@ class Shop:
             await producer.send_many(list(map(payload_of, rows)), [json.dumps({"id": id}) for id in users])
 
     async def expire(self):
-        """Ends the log segment of the orders, and waits until the default retention has deleted the processed ones."""
+        """Ends the log segment of the orders, and waits until the processed ones are deleted."""
         stored = len(await self.read("orders"))
+        await self.client.admin.topics.policy(self.orders, retention=0)
         await self.client.admin.topics.split(self.orders)
         async with asyncio.timeout(PATIENCE_S):
             while len(await self.read("orders")) == stored:  # noqa: ASYNC110

@@ -88,7 +88,7 @@ class Assignment:
         self.width = last_slot - first_slot + 1
         count = min(GROUPS, self.width)
         # Slots outside the shard's range, which should not occur, belong to its first and its last group.
-        edges = [0, *(first_slot + -(-group * self.width // count) for group in range(1, count)), SLOTS]
+        edges = [0, *[first_slot + -(-group * self.width // count) for group in range(1, count)], SLOTS]
         self._widths = [after - before for before, after in pairwise(edges)]
         self.groups: list[int | None] = [None] * count
         self.index: dict[int, int] = {}
