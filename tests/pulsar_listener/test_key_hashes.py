@@ -43,7 +43,7 @@ async def test_a_key_gets_the_same_partition_and_slot_as_from_the_python_client(
     async with native.reader("t", start=EARLIEST) as reader:
         for _ in range(5 * len(KEYS)):
             message = await reader.receive()
-            places[message.key].add((message.id.shard, *message.batch.slots[message._index : message._index + 1]))
+            places[message.key].add((message.id.shard, *message.batch.slots[message.index : message.index + 1]))
     assert [len(places[key]) for key in KEYS] == [1] * len(KEYS)
     assert "loses its order" not in caplog.text + str(broker.protocols[-1].notices())
 

@@ -125,3 +125,16 @@ async def test_a_topic_from_before_the_level_keeps_its_keys_in_their_slots(broke
     by_slot = [next(s.shard_id for s in shards if s.first_slot <= slot_of(key) <= s.last_slot) for key in KEYS]
     async with native.producer("orders") as producer:
         assert await sent_shards(producer) == by_slot != await java_shards(native)
+
+
+async def test_a_key_has_the_same_slot_in_joined_messages_as_in_a_larger_batch(native):
+    keys = [f"key{number}" for number in range(30)]
+    await native.admin.topics.create("joined", partitions=3)
+    async with native.producer("joined") as producer:
+        for key in keys:
+            await producer.send(b"", key=key)
+        await producer.send_many([b""] * len(keys), keys)
+    async with native.reader("joined", stop="latest") as reader:
+        messages = [message async for message in reader]
+    assert any(one._batch._is_joined for one in messages)
+    assert len({(one.key, one._batch.slots[one._index]) for one in messages}) == len(keys)

@@ -15,8 +15,19 @@ from typing import NamedTuple, cast
 from magnetar.client._core.acks import Hold
 from magnetar.client.message import BatchSource, MessageBatch, SentPart, has_reserved_names
 from magnetar.wire import selection
-from magnetar.wire.batch import COUNT_MAX, MalformedBatch, Single, decode_singles, only_slot, parse_header
+from magnetar.wire.batch import (
+    COUNT_MAX,
+    KAFKA_HASH,
+    KEY_HASH,
+    MalformedBatch,
+    Single,
+    decode_singles,
+    extension_of,
+    only_slot,
+    parse_header,
+)
 from magnetar.wire.replicated import is_replicated
+from magnetar.wire.slots import slot_of
 
 _PAYLOAD, _KEY, _PROPERTIES, _EVENT_TIME = map(itemgetter, range(4))
 
@@ -52,6 +63,13 @@ def stretches(offsets: list[int], times_us: list[int], batches: list[bytes]) -> 
         rows = slice(start, start := start + len(list(group)))
         joined = cast("list[Single]", singles[rows]) if is_single and rows.stop - rows.start > 1 else ()
         yield StoredSingles(offsets[rows], times_us[rows], batches[rows], joined)
+
+
+def _slot(data: bytes, key: bytes | None) -> int:
+    """Returns the slot of a single message, which must be the same as in `MessageBatch.slots`."""
+    if key is not None and extension_of(data, KEY_HASH) == KAFKA_HASH:
+        return slot_of(key)
+    return only_slot(data) or parse_header(data, check=False).min_slot
 
 
 class JoinedBatch(MessageBatch):
@@ -105,7 +123,7 @@ class JoinedBatch(MessageBatch):
 
     @cached_property
     def slots(self) -> Sequence[int]:
-        return [only_slot(data) or parse_header(data, check=False).min_slot for data in self._stored.batches]
+        return list(map(_slot, self._stored.batches, self.key_column))
 
     @cached_property
     def size_bytes(self) -> int:
