@@ -74,6 +74,18 @@ async def test_a_loop_that_has_acknowledged_out_of_order_covers_no_further_messa
     assert await backlog(client) == 1
 
 
+async def test_an_ack_just_before_a_seek_does_not_put_later_acks_out_of_order(client, caplog):
+    async with client.stream_consumer("t", **STREAM) as consumer:
+        messages = [await consumer.receive() for _ in range(6)]
+        consumer.ack(messages[5])
+        await consumer.seek(EARLIEST)
+        messages = [await consumer.receive() for _ in range(6)]
+        await consumer.ack(messages[0])
+        consumer.ack(messages[4])
+    assert await backlog(client) == 1
+    assert "out of order" not in caplog.text
+
+
 async def test_a_second_receiver_does_not_cover_the_message_of_the_first(client, caplog):
     async def work():
         consumer.ack(await consumer.receive())

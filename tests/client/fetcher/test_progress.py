@@ -381,3 +381,28 @@ def test_a_reader_is_behind_what_was_lost_before_a_delivery() -> None:
     assert reader.position.finished
     assert reader.take().offsets == list(range(10))
     assert not reader.receive_queue
+
+
+@pytest.mark.parametrize("is_sent", [False, True])
+@pytest.mark.parametrize("event", ["seek", "handover"])
+def test_acknowledging_repeated_messages_is_not_out_of_order(event, is_sent):
+    consumer = Consumer(position := StreamPosition())
+    consumer.open(0)
+    consumer.deliver(0)
+    position.ack(consumer.take(), 8)
+    if is_sent:
+        position.acks.take(1)
+    if event == "seek":
+        position.seeked(consumer.seek(), 0, 1)
+    else:
+        position.give_up()
+    if not is_sent:
+        position.acks.take(1)
+    consumer.deliver(0)
+    again = consumer.take()
+    position.ack(again, 3)
+    position.acks.take(2)
+    assert not position.acks.are_late
+    position.ack(again, 2)
+    position.acks.take(3)
+    assert position.acks.are_late

@@ -92,12 +92,14 @@ class ShardAcks:
     The *open* group is the one that collects new acknowledgements.
     """
 
-    __slots__ = ("_again", "_deferrable", "_highest", "_in_flight", "are_late", "open")
+    __slots__ = ("_again", "_deferrable", "_highest", "_in_flight", "_outdated", "are_late", "open")
 
     def __init__(self) -> None:
         self._highest = 0
+        self._outdated: AckGroup | None = None
+        """The group that was unsent at the last `start_over`. Its floor says nothing about the order of later ones."""
         self.are_late = False
-        """Whether the application has acknowledged out of order since the last seek.
+        """Whether the application has acknowledged out of order since the last `start_over`.
 
         This is the case if a cumulative acknowledgement had a lower offset than an earlier one.
         """
@@ -140,8 +142,9 @@ class ShardAcks:
 
     def _close_group(self) -> AckGroup:
         group = self.open
-        self.are_late = self.are_late or 0 < group.floor < self._highest
-        self._highest = max(self._highest, group.floor)
+        if group is not self._outdated:
+            self.are_late = self.are_late or 0 < group.floor < self._highest
+            self._highest = max(self._highest, group.floor)
         ranges = merged([*group.ranges, *ranges_of(group.offsets)])
         if len(ranges) <= RANGES_PER_GROUP_MAX:
             self.open = AckGroup()
@@ -170,8 +173,9 @@ class ShardAcks:
         self._deferrable.clear()
 
     def start_over(self) -> None:
-        """Resets the highest floor after the shard was opened or a seek, since later acknowledgements may be lower."""
+        """Resets the highest floor when messages may be delivered again, since later acknowledgements may be lower."""
         self._highest, self.are_late = 0, False
+        self._outdated = self.open if self.open else None
 
     def unconfirmed_ranges(self) -> list[OffsetRange]:
         """Returns the individually acknowledged ranges that the broker has not confirmed yet."""

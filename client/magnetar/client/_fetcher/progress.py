@@ -363,6 +363,7 @@ class StreamPosition(SubscriptionProgress):
         if batch.generation == self.generation:
             if self.received < self.given:
                 self._given_before = self.given
+                self.acks.start_over()
             if self.given <= self.first_unacknowledged:
                 self.first_unacknowledged = max(self.first_unacknowledged, self.received, batch.offsets[0])
             self.received = batch.offsets[stop - 1] + 1
