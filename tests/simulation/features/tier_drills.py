@@ -153,7 +153,7 @@ class TierDrills(Feature):
         topic = "other/passing/acknowledged"
         async with client.stream_consumer(topic, subscription="s") as consumer, client.producer(topic) as producer:
             await producer.send(b"x")
-            await client.admin.topics.policy(topic, offload_after=0)
+            await client.admin.topics.policy(topic, retention=0, offload_after=0)
             await self.world.moments.next("create object", applied=True)
             self.bucket.latency_s = 0.6
             await consumer.ack(await consumer.receive())
