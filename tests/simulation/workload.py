@@ -145,8 +145,9 @@ class Workload:
             self.add("founder", partial(patterns.Founding, appearing=self.appearing))
             for number in range(patterns.MEMBERS):
                 self.add(f"member{number}", partial(patterns.Belonging, appearing=self.appearing))
-        self.partitioned = partitions.Partitioned(rng, oracle) if draws("partitions", partitions.SHARE) else None
-        if self.partitioned is not None:
+        self.partitioned = None
+        if draws("partitions", partitions.SHARE):
+            self.partitioned = partitions.Partitioned(rng, oracle, is_older=self._seed % 2 == 0)
             self.add("adder", partial(partitions.Adding, topic=self.partitioned))
             self.add("keyed", partial(partitions.Publishing, topic=self.partitioned, name=None))
             self.add("keyed-named", partial(partitions.Publishing, topic=self.partitioned, name="keyed"))
