@@ -160,7 +160,7 @@ def test_written_values_are_read_back_exactly(milliseconds, size, text):
         ({"quota_bytes": "1GB"}, {"quota_bytes": "1GB", "quota_action": "drop-oldest"}, ["quota_action"]),
         ({}, {"expire_subscriptions": "9d"}, ["expire_subscriptions"]),
         ({}, {"cleanup": "compact"}, ["cleanup"]),
-        ({"cleanup": "compact"}, {"retention": "7d"}, ["retention"]),
+        ({"cleanup": "compact"}, {"retention": "7d"}, ["cleanup"]),
         ({"cleanup": "compact"}, {}, ["cleanup"]),
         ({"cleanup": "compact", "compaction_lag": "1h"}, {"cleanup": "compact"}, ["compaction_lag"]),
         ({"compaction_lag": "1h"}, {"max_shards": 2}, []),
