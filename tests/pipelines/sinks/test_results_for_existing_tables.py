@@ -28,6 +28,12 @@ DATABASES = ["duckdb", pytest.param("postgres", marks=pytest.mark.system)]
 ALL = [*DATABASES, "delta", "iceberg", "parquet"]
 
 
+def watch_of(sink, state):
+    pipeline = Pipeline("p")
+    pipeline.sinks[sink.name] = sink
+    return TableWatch(pipeline, sink.name, state, print)
+
+
 class Target:
     """A table, and the state of a pipeline that writes to it."""
 
@@ -38,7 +44,7 @@ class Target:
         """Starts the pipeline, writes these results, and returns the reasons for those that were rejected."""
         sink, reasons = self.table.sink, []
         columns = ResultColumns(self.state, {sink.name: sink})
-        watch = TableWatch(Pipeline("p"), sink.name, self.state, print)
+        watch = watch_of(sink, self.state)
         writer = SinkWriter(sink, "w", self.state, columns, print, watch, lambda: True, "dead")
         await writer.open(pytest.fail)
         if declared:
@@ -111,7 +117,7 @@ async def test_a_column_that_the_user_has_changed_takes_other_values(target):
 async def test_columns_that_a_sink_created_grow_without_a_restart(target):
     sink, rows = target.table.sink, []
     columns = ResultColumns(target.state, {sink.name: sink})
-    watch = TableWatch(Pipeline("p"), sink.name, target.state, print)
+    watch = watch_of(sink, target.state)
     writer = SinkWriter(sink, "w", target.state, columns, print, watch, lambda: True)
     await writer.open(pytest.fail)
     for id, (type, total, weight) in enumerate(
