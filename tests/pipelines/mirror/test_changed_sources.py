@@ -77,7 +77,7 @@ async def test_a_grouped_column_is_renamed_while_an_update_is_unread(shop):
     assert is_copied(shop, query.format("state"))
 
 
-async def test_a_table_is_filled_again_after_a_drop_and_on_request_after_a_truncation(shop):
+async def test_a_table_is_filled_again_after_a_drop_and_after_a_truncation(shop):
     shop.sql("CREATE TABLE t (id int PRIMARY KEY, n int); INSERT INTO t SELECT id, 1 FROM generate_series(1, 60) id")
     await copy(shop, query := "SELECT * FROM t")
     shop.sql("DROP TABLE c; UPDATE t SET n = 2 WHERE id = 1")
@@ -85,9 +85,7 @@ async def test_a_table_is_filled_again_after_a_drop_and_on_request_after_a_trunc
     assert (is_copied(shop, query), said(shop, "copy is rebuilt: its table is missing")) == (True, 1)
     shop.sql("TRUNCATE c; UPDATE t SET n = 3 WHERE id = 1")
     await copy(shop, query)
-    assert said(shop, "run the pipeline with --rebuild copy") == 1
-    await copy(shop, query, rebuild=["copy"])
-    assert (is_copied(shop, query), said(shop, "is empty")) == (True, 0)
+    assert (is_copied(shop, query), said(shop, "copy is rebuilt")) == (True, 1)
 
 
 async def test_a_topic_that_was_created_again_is_reported_with_a_remedy(shop):
