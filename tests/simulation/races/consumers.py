@@ -97,7 +97,7 @@ async def crash_in_redrive(race: Race, client: Client) -> None:
     await publish(client, b"failed")
     await _give_up(client)
     race.start(lambda application: application.admin.topics.redrive(DEAD))
-    await _kill_at(race, Gate(StreamConsumer, "ack"))
+    await _kill_at(race, Gate(StreamConsumer, "ack_up_to"))
     await client.admin.topics.redrive(DEAD)
     async with queue(client) as consumer:
         race.expect("redrive", await received(consumer), [b"failed"])
