@@ -205,8 +205,8 @@ def test_the_pipeline_continues_from_its_state(stopped, client, folder):
             [70, 1000],
             ["20", "30", "40"],
         )
-    joined = [json.loads(one) for one in payloads(client, "regions") if one]  # The order without a shop is deleted.
-    assert joined == [{"id": id, "region": "eu"} for id in (10, 20, 40)]
+    *joined, tombstone = payloads(client, "regions")  # The order without a shop is deleted.
+    assert (list(map(json.loads, joined)), tombstone) == ([{"id": id, "region": "eu"} for id in (10, 20, 40)], "")
 
 
 def test_the_django_tasks_run(stopped, folder):
