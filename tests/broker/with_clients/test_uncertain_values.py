@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from magnetar.client import LATEST, Client, OperationRefused, connect, sync
+from magnetar.client import EARLIEST, LATEST, Client, InvalidArgument, OperationRefused, connect, sync
 from magnetar.client._fetcher.retention_gaps import RetentionGaps, StoredShard
 from magnetar.client._fetcher.table_fetcher import TableFetcher
 from magnetar.wire.slots import SLOTS, slot_of
@@ -118,11 +118,13 @@ async def test_a_pipeline_stops_at_each_start_until_the_key_is_published_again(c
     pipeline.sql("SELECT users.n FROM clicks JOIN users USING (id)", to="joined")
     await lose_newer_value(client, broker)
     await write(client, LOST, 0, topic="clicks")
+    with pytest.raises(InvalidArgument, match="--from earliest"):
+        await PipelineRun(client, pipeline, wait=False).run()
     for _ in range(2):
         with pytest.raises(OperationRefused, match=REFUSAL):
-            await PipelineRun(client, pipeline, wait=False).run()
+            await PipelineRun(client, pipeline, start=EARLIEST, wait=False).run()
     await write(client, LOST, 3)
-    await PipelineRun(client, pipeline, wait=False).run()
+    await PipelineRun(client, pipeline, start=EARLIEST, wait=False).run()
     async with client.reader("joined", stop=LATEST) as reader:
         assert [json.loads(one.payload) async for one in reader] == [{"n": 3}]
 
