@@ -10,7 +10,7 @@ from magnetar.managed_log.cursors import redeliveries as returned
 from magnetar.managed_log.cursors.cursor import CursorTable
 from magnetar.managed_log.cursors.redeliveries import CursorRedelivery
 from magnetar.metadata.model.records import SubscriptionType
-from magnetar.shard.dispatch import flow, key_ordered, queue
+from magnetar.shard.dispatch import by_slot, flow, queue
 from magnetar.shard.dispatch.dispatcher import (
     Activated,
     CaughtUp,
@@ -540,7 +540,7 @@ def test_a_slot_that_drains_again_before_its_messages_were_ready_keeps_them() ->
 
 
 def test_a_key_that_fails_for_long_does_not_stop_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(key_ordered, "WITHHELD_SPAN_MAX", 9_000)
+    monkeypatch.setattr(by_slot, "WITHHELD_SPAN_MAX", 9_000)
     log = Log([[0, 60_000]])
     core = attached(KeyOrderedDispatch(log.cursor), 1)
     log.run(core)
@@ -641,7 +641,9 @@ def test_an_acknowledged_message_no_longer_delays_others_of_its_key(monkeypatch:
     core.nack(1, 0, 2)
     core.credit(1, 9, 1000)
     assert offsets(log.run(core)) == []
-    monkeypatch.setattr(core, "_find_delayed", None)  # It would go through all delayed messages.
+    monkeypatch.setattr(
+        "magnetar.shard.dispatch.key_ordered.DelayedSlots", None
+    )  # It would go through all delayed messages.
     log.ack(core, 1, (0, 1))
     assert offsets(log.run(core)) == [2]
 

@@ -21,6 +21,7 @@ from magnetar.managed_log.segments.span import Span
 from magnetar.managed_log.segments.stored_entry import StoredEntry
 from magnetar.metadata.model.records import SubscriptionType
 from magnetar.shard.dispatch.dispatcher import CaughtUp, Deliver, Read
+from magnetar.shard.dispatch.fair import FairDispatch
 from magnetar.shard.dispatch.key_ordered import KeyOrderedDispatch
 from magnetar.shard.dispatch.loaded import LoadedBatch, loaded_batches
 from magnetar.shard.dispatch.offset_set import CHUNK
@@ -90,6 +91,8 @@ class QueueMachine(RuleBasedStateMachine):
         self.next_consumer = 0
         self.barred: set[int] = set()
         self.limits: dict[int, int] = {}
+        self.per_key = 0
+        self.pinned: set[int] = set()
         self.keyless: set[int] = set()
         self.restricted: set[int] = set()
         self.read: Read | None = None
@@ -152,6 +155,11 @@ class QueueMachine(RuleBasedStateMachine):
     def stop(self, consumer: int) -> None:
         self.core.stop(consumer)
         self.stopped.add(consumer)
+
+    @rule(consumer=consumers)
+    def withdraw(self, consumer: int) -> None:
+        self.core.withdraw(consumer)
+        self.credits[consumer] = [0, 0]
 
     @rule(consumer=consumers)
     def lose(self, consumer: int) -> None:
@@ -291,8 +299,11 @@ class QueueMachine(RuleBasedStateMachine):
         """Without further events, everything that may be delivered is delivered."""
         self.wait(0)
         for _ in range(500):
-            if not self.step(100_000):
+            if self.step(100_000):
+                continue
+            if not self.core.begin_watch():
                 break
+            self.core.end_watch()
         else:
             raise AssertionError("never idle")
         self.check_idle()
@@ -346,6 +357,7 @@ class QueueMachine(RuleBasedStateMachine):
             assert offset % 4 or delivery.consumer not in self.restricted, "only the new filter matches it"
             if self.keyed:
                 self.check_order(offset, delivery.consumer)
+            assert not self.is_held_back(self.slots[offset]), "beyond the limit per key, or before the ancestors"
             self.holder[offset] = delivery.consumer
 
     def check_order(self, offset: int, consumer: int) -> None:
@@ -355,6 +367,10 @@ class QueueMachine(RuleBasedStateMachine):
                 assert self.holder.get(other, consumer) == consumer, "a slot at two consumers"
                 if other < offset and not (other in self.keyless and other in self.delayed):
                     assert self.cursor.is_acked(other) or other in self.holder, "overtaken"
+
+    def is_held_back(self, slot: int) -> bool:
+        running = sum(self.slots[offset] == slot for offset in self.holder)
+        return 0 < self.per_key <= running or (slot in self.barred and (self.keyed or self.per_key > 0))
 
     def can_take(self, consumer: int) -> bool:
         return min(self.credits[consumer]) > 0 and consumer not in self.paused | self.away | self.stopped
@@ -371,6 +387,7 @@ class QueueMachine(RuleBasedStateMachine):
             {self.slots[o]: o for o in sorted(self.delayed.keys() - self.keyless, reverse=True)} if self.keyed else {}
         )
         left = [o for o in range(BEGIN, self.end) if not self.cursor.is_acked(o) and o not in self.holder]
+        left = [o for o in left if not self.is_held_back(self.slots[o])]
         return [o for o in left if o not in self.delayed and o < first_delayed.get(self.slots[o], self.end)]
 
     def deliverable_to(self, consumers: list[int]) -> list[int]:
@@ -388,16 +405,19 @@ class QueueMachine(RuleBasedStateMachine):
         if self.keyed:
             self.check_idle_slots(undelivered, able)
         elif undelivered and able:
-            for consumer in able:
-                if own := self.deliverable_to([consumer]):
-                    first = own if self.core.reserved else own[:1]
-                    assert any(map(self.is_suspect, first)), "something could be delivered"
-                    assert self.has_suspect(consumer), "a suspect could be delivered"
+            self.check_takers(able)
         if waiting:
             assert self.core.explain(self.end), "idle for no reason"
 
+    def check_takers(self, able: list[int]) -> None:
+        for consumer in able:
+            if own := self.deliverable_to([consumer]):
+                first = own if self.core.reserved else own[:1]
+                assert any(map(self.is_suspect, first)), "something could be delivered"
+                assert self.has_suspect(consumer), "a suspect could be delivered"
+
     def check_idle_slots(self, undelivered: list[int], able: list[int]) -> None:
-        if len(self.core.waiting) >= self.core.look_ahead():  # type: ignore[attr-defined]
+        if len(self.core.waiting) >= self.core.look_ahead() and not self.core.is_fair:  # type: ignore[attr-defined]
             return
         for offset in undelivered:
             owner = self.core.assignment.owner(self.slots[offset])  # type: ignore[attr-defined]
@@ -405,6 +425,10 @@ class QueueMachine(RuleBasedStateMachine):
             is_busy = self.limits.get(owner) and self.holds(owner, self.slots[offset]) > self.limits[owner] // 2
             is_blocked = elsewhere or is_busy or self.has_suspect(owner)
             assert is_blocked or owner not in able, "something could be delivered"
+            if not self.restricted and owner not in self.pinned:
+                is_running = any(self.slots[other] == self.slots[offset] for other in self.holder)
+                idle = [one for one in able if one not in self.pinned and not self.has_suspect(one)]
+                assert is_running or not idle, "it waits for a busy consumer beside an idle one"
 
     def holds(self, consumer: int, slot: int) -> int:
         return sum(holder == consumer and self.slots[offset] == slot for offset, holder in self.holder.items())
@@ -417,9 +441,11 @@ class QueueMachine(RuleBasedStateMachine):
             assert all(self.holder[offset] == consumer.id for offset in consumer.pending)
 
 
-class KeyOrderedMachine(QueueMachine):
-    dispatcher = ShortLookAhead
-    keyed = True
+class SlotMachine(QueueMachine):
+    @rule(is_fair=st.booleans(), per_key=st.integers(0, 3))
+    def set_fair(self, is_fair: bool, per_key: int) -> None:
+        self.per_key = per_key
+        self.core.set_fair(is_fair or not self.keyed, per_key)
 
     @rule(slots=st.sets(SLOTS))
     def bar(self, slots: set[int]) -> None:
@@ -427,12 +453,46 @@ class KeyOrderedMachine(QueueMachine):
         self.barred = slots
         self.core.bar(sum(1 << slot for slot in slots))
 
-    def deliverable(self) -> list[int]:
-        return [offset for offset in super().deliverable() if self.slots[offset] not in self.barred]
+    def check_idle(self) -> None:
+        super().check_idle()
+        unacked = [offset for offset in range(BEGIN, self.end) if not self.cursor.is_acked(offset)]
+        left = self.core.slots_left(self.end)  # type: ignore[attr-defined]
+        if left is not None:
+            assert set(bit_indices(left)) >= {self.slots[offset] for offset in unacked}
+            assert unacked or not left or self.core.has_rounds
+
+
+class FairMachine(SlotMachine):
+    dispatcher = FairDispatch
+
+    @rule()
+    def become_plain_and_fair_again(self) -> None:
+        for kind in (QueueDispatch, FairDispatch):
+            former, self.core = self.core, kind(self.cursor)
+            self.core.adopt(former)
+            self.core.bar(former.barred)
+            self.core.check(self.end)
+        self.core.set_fair(True, self.per_key)
+        self.read = None
+
+    def check_takers(self, able: list[int]) -> None:
+        if self.restricted & self.credits.keys() and self.credits.keys() - self.restricted - self.stopped:
+            able = [consumer for consumer in able if consumer not in self.restricted]
+        for consumer in able:
+            assert self.has_suspect(consumer) or not self.deliverable_to([consumer]), "something could be delivered"
+
+
+class KeyOrderedMachine(SlotMachine):
+    dispatcher = ShortLookAhead
+    keyed = True
+
+    @rule(consumer=QueueMachine.consumers)
+    def pin(self, consumer: int) -> None:
+        self.core.pin(consumer)
+        self.pinned.add(consumer)
 
     def check_order(self, offset: int, consumer: int) -> None:
         super().check_order(offset, consumer)
-        assert self.slots[offset] not in self.barred
         if self.limits.get(consumer):
             assert self.holds(consumer, self.slots[offset]) < self.limits[consumer], "beyond the consumer's limit"
 
@@ -440,14 +500,6 @@ class KeyOrderedMachine(QueueMachine):
     def limit_slots(self, consumer: int, messages_max: int) -> None:
         self.limits[consumer] = messages_max
         self.core.limit_slots(consumer, messages_max)
-
-    def check_idle(self) -> None:
-        super().check_idle()
-        unacked = [offset for offset in range(BEGIN, self.end) if not self.cursor.is_acked(offset)]
-        left = self.core.slots_left(self.end)  # type: ignore[attr-defined]
-        if left is not None:
-            assert set(bit_indices(left)) >= {self.slots[offset] for offset in unacked}
-            assert unacked or not left
 
 
 class StreamMachine(RuleBasedStateMachine):
@@ -574,5 +626,7 @@ TestQueue = pytest.mark.slow(QueueMachine.TestCase)
 TestQueue.settings = SETTINGS
 TestKeyOrdered = pytest.mark.slow(KeyOrderedMachine.TestCase)
 TestKeyOrdered.settings = SETTINGS
+TestFair = pytest.mark.slow(FairMachine.TestCase)
+TestFair.settings = SETTINGS
 TestStream = StreamMachine.TestCase
 TestStream.settings = SETTINGS

@@ -21,8 +21,8 @@ needed. Every offset is therefore in exactly one of these states:
 - Waiting: below `position`, and due to be delivered or redelivered, lowest offset first.
 - Delayed: nacked by a consumer. It waits for its due time, and also until the nack is stored, because a crash would
   otherwise lose the delivery count. A leased message is delayed too, until its lease ends. See `leases.py`.
-- Withheld: in a key-ordered queue, set aside behind an earlier message with the same key. See `key_ordered.py`.
-- Reserved: in a plain queue, set aside for the consumers that are not restricted. See `queue.py`.
+- Withheld: in a fair or key-ordered queue, set aside until its key may have another delivery. See `by_slot.py`.
+- Reserved: without key order, set aside for the consumers that are not restricted. See `queue.py`.
 
 A consumer is *restricted* if it names a former filter of the subscription that rejects some messages of the present
 one. It never receives such a message. The message stays unacknowledged until a consumer without a restriction gets it.
@@ -120,6 +120,8 @@ class Read(NamedTuple):
     cursor_epoch: int
     tail: bool
     """Whether no sequential read will follow, because this read is at the end of the log or is for a redelivery."""
+    is_short: bool = False
+    """Whether few of the following messages are needed."""
 
 
 class CaughtUp(NamedTuple):
@@ -186,6 +188,7 @@ class WaitReason(Enum):
     PAUSED = "paused"
     SUBSCRIPTION_RATE = "subscription-rate"
     CONCURRENCY = "concurrency-limit"
+    PER_KEY = "per-key-limit"
 
     # Dispatchers never report the following reasons:
     NO_OWNER = "no-owner"
@@ -356,6 +359,16 @@ class Dispatch:
     def prioritize(self, consumer: int, priority: int) -> None:
         """Sets `DispatchConsumer.priority`. It must be called before the consumer's first credit."""
         self.consumers[consumer].priority = priority
+
+    def pin(self, consumer: int) -> None:
+        """Makes a key-ordered consumer keep its slots while it is busy, and get no others while it is idle."""
+
+    def begin_watch(self) -> bool:
+        """Returns whether `end_watch` should be called after BUSY_AFTER_S. See `busy_consumers.py`."""
+        return False
+
+    def end_watch(self) -> None:
+        """Records that the time since `begin_watch` has passed."""
 
     def pause(self, consumer: int, paused: bool) -> None:
         """Records whether the consumer's outgoing buffer is full."""

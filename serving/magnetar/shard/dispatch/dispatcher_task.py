@@ -14,6 +14,7 @@ from magnetar.managed_log.log import ManagedLog
 from magnetar.managed_log.segments.span import Span
 from magnetar.metadata.model.records import ShardState
 from magnetar.node.rpc import RpcError
+from magnetar.shard.dispatch.busy_consumers import BUSY_AFTER_S
 from magnetar.shard.dispatch.dispatcher import Deliver, Dispatch, Notice, Read
 from magnetar.shard.dispatch.loaded import LoadedBatch, loaded_batches
 from magnetar.tier.objects import BLOCK_BYTES
@@ -23,6 +24,8 @@ from magnetar.wire.batch import FOR_SUBSCRIPTION, only_subscription, with_extens
 READ_BYTES_MAX = 1 << 20
 READ_BYTES_MIN = 128 << 10
 """The size to which reads shrink while many shards are catching up, because each dispatcher keeps its last read."""
+SHORT_READ_BYTES = 32 << 10
+"""The size of a read for a few scattered messages, so that a dispatcher can keep those of many keys."""
 RETRY_FIRST_S = 0.05
 RETRY_MAX_S = 2.0
 
@@ -69,6 +72,7 @@ class DispatchTask:
         self._subscription = subscription
         self._woken = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
+        self._watch: asyncio.TimerHandle | None = None
 
     def start(self) -> None:
         """Starts the task, which from now on delivers new messages as they are appended to the log."""
@@ -83,6 +87,9 @@ class DispatchTask:
         self._log.on_end.remove(self.wake)
         self._task.cancel()
         self._task = None
+        if self._watch is not None:
+            self._watch.cancel()
+            self._watch = None
         if self.core.reading is not None:
             self.core.read_failed(self.core.reading)
 
@@ -139,7 +146,14 @@ class DispatchTask:
         if not delivered and read is None and self._log.record.state is ShardState.SEALED:
             for notice in self.core.end_of_shard(stable_offset) if stable_offset == self._log.end_offset else ():
                 self._carry_out(notice)
+        if self._watch is None and self._task is not None and self.core.begin_watch():
+            self._watch = asyncio.get_running_loop().call_later(BUSY_AFTER_S, self._end_watch)
         return delivered, read
+
+    def _end_watch(self) -> None:
+        self._watch = None
+        self.core.end_watch()
+        self.wake()
 
     async def _read(self, read: Read, *, is_last_try: bool, yields: bool) -> None:
         core, size_bytes = self.core, READ_BYTES_MAX
@@ -148,6 +162,8 @@ class DispatchTask:
         if is_costly:
             least_bytes = BLOCK_BYTES if self._log.archive.is_cold(read.offset) else READ_BYTES_MIN
             size_bytes = min(max(self._log.cache_share_bytes, least_bytes), READ_BYTES_MAX)
+        if read.is_short and not self._log.archive.is_cold(read.offset):
+            size_bytes = SHORT_READ_BYTES
         try:
             span = await self._log.read(read.offset, max_bytes=size_bytes, tail=read.tail)
             if not span or not span.first_offset <= read.offset < span.end_offset:

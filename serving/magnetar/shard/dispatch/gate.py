@@ -19,17 +19,25 @@ class Gate:
         places: How many deliveries the shard may have outstanding, or None for any number.
         portion: The most tokens to hold at a time, or 0 if the rate is not limited.
         tokens: How many messages the rate allows now. It is negative after a batch that could not be divided.
+        is_fair: Whether the queue serves its keys in rotation. The dispatcher applies this and `per_key` itself.
+        per_key: How many deliveries of one key may be outstanding, or 0 for any number.
         wanted: How many tokens the gate is waiting for.
     """
 
-    __slots__ = ("_last_used", "_on_tokens", "is_paused", "places", "portion", "tokens", "wanted")
+    __slots__ = ("_last_used", "_on_tokens", "is_fair", "is_paused", "per_key", "places", "portion", "tokens", "wanted")
 
     def __init__(self, on_tokens: Callable[[], None]) -> None:
-        self.is_paused = False
+        self.is_paused = self.is_fair = False
+        self.per_key = 0
         self.places: int | None = None
         self.portion = self.tokens = self.wanted = 0
         self._last_used = 0
         self._on_tokens = on_tokens
+
+    @property
+    def is_limiting(self) -> bool:
+        """Whether the rate or the concurrency is limited."""
+        return self.places is not None or self.portion > 0
 
     def set_portion(self, portion: int) -> None:
         if portion != self.portion:

@@ -24,7 +24,7 @@ class LoadedBatch:
     """A batch that was read from the log, with the messages from `first_offset` to `end_offset - 1`.
 
     Attributes:
-        slots: The slot (key hash) of each message. Only a key-ordered dispatcher sets this and the next two attributes.
+        slots: The slot (key hash) of each message. It is set in a fair or key-ordered queue.
         owners: For each message, the index of the consumer that its slot is assigned to.
         owners_of: The version of the slot assignment from which `owners` was computed.
         refused: The last restriction that was applied to the batch, and its result.

@@ -52,6 +52,12 @@ def indices(bits: int) -> list[int]:
         return []
     if bits & (bits + 1) == 0:
         return list(range(bits.bit_length()))
+    if bits.bit_count() * 16 < bits.bit_length():
+        found = []
+        while bits:
+            found.append(index := bits.bit_length() - 1)
+            bits ^= 1 << index
+        return found[::-1]
     digits = f"{bits:b}"[::-1].encode()
     return list(compress(range(len(digits)), digits.translate(_VALUES)))
 
@@ -67,6 +73,15 @@ def pieces_of(ranges: Iterable[tuple[int, int]]) -> Iterable[tuple[int, int]]:
             chunks[number] = chunks.get(number, 0) | bits
             start += count
     return [(number << _SHIFT, bits) for number, bits in chunks.items()]
+
+
+def pieces_at(offsets: Iterable[int]) -> Iterable[tuple[int, int]]:
+    """Like `pieces_of`, for single offsets."""
+    chunks: dict[int, int] = {}
+    for offset in offsets:
+        start = offset & ~_WITHIN
+        chunks[start] = chunks.get(start, 0) | 1 << (offset & _WITHIN)
+    return chunks.items()
 
 
 class OffsetSet:

@@ -4,7 +4,7 @@ Pure: this module does no I/O.
 """
 
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from typing import Protocol
 
 from pyroaring import BitMap64
@@ -22,7 +22,7 @@ from magnetar.shard.dispatch.dispatcher import (
 )
 from magnetar.shard.dispatch.flow import CONSUMER_UNACKED_MAX, SUBSCRIPTION_UNACKED_MAX, Credits, share
 from magnetar.shard.dispatch.loaded import LoadedBatch
-from magnetar.shard.dispatch.offset_set import CHUNK, OffsetSet, first_bit, indices, lowest, ones, pieces_of
+from magnetar.shard.dispatch.offset_set import CHUNK, OffsetSet, first_bit, indices, lowest, ones, pieces_at, pieces_of
 from magnetar.shard.dispatch.round_robin import RoundRobin
 
 RANGE_IN_BITS_MAX = 16 * CHUNK
@@ -72,6 +72,8 @@ class QueueDispatch(Dispatch):
             consumers receive them before any waiting message.
         held_ahead: Pending offsets at or above the position, which their consumers held before attaching.
         on_acked_elsewhere: Called with a consumer and those of its pending messages that another client acknowledged.
+        skipped_pending: The pending offsets that the cursor has acknowledged, because they were skipped while their
+            handlers were running. They keep their places under all limits.
         _changed: The consumers whose place in the rotation must be recomputed.
         _behind_end: The consumers that may not have been told that they have caught up.
     """
@@ -87,6 +89,7 @@ class QueueDispatch(Dispatch):
         self._passed_over = OffsetSet()
         """The messages that are not delivered because transactions hold them."""
         self.on_acked_elsewhere: Callable[[int, Sequence[tuple[int, int]]], None] = lambda consumer, pieces: None
+        self.skipped_pending: Container[int] = ()
         self._rotation = RoundRobin()
         self._deliveries = 0
         self._changed: set[int] = set()
@@ -106,6 +109,25 @@ class QueueDispatch(Dispatch):
         self._move_to_back(state)
         for start, end in held:
             self._hold(state, start, end)
+
+    def hold_skipped(self, consumer: int, ranges: Sequence[tuple[int, int]]) -> None:
+        """Makes acknowledged messages pending again, because an attaching consumer still runs their handlers."""
+        state = self.consumers[consumer]
+        for start, bits in OffsetSet(ranges).pieces():
+            for other in self.consumers.values():
+                bits &= ~other.pending.window(start, CHUNK)
+            self._hold_unexamined(state, start, bits)
+
+    def adopt(self, former: QueueDispatch) -> None:
+        """Continues with the consumers of another dispatcher without key order, which notice nothing of the change."""
+        self.cursor_epoch, self.caught_up_from = former.cursor_epoch, former.caught_up_from
+        self.skipped_pending = former.skipped_pending
+        for state in former.consumers.values():
+            held, state.pending = state.pending, OffsetSet()
+            self.consumers[state.id] = state
+            self._move_to_back(state)
+            for start, bits in held.pieces():
+                self._hold_unexamined(state, start, bits)
 
     def credit(self, consumer: int, messages: int, size_bytes: int) -> None:
         super().credit(consumer, messages, size_bytes)
@@ -254,7 +276,7 @@ class QueueDispatch(Dispatch):
         return bool(tried)
 
     def slots_of(self, offsets: BitMap64) -> bytes:
-        """Returns the slots of these messages for `CursorRedelivery.slots`. Only a key-ordered queue has any."""
+        """Returns the slots of these messages for `CursorRedelivery.slots`. A plain queue has none."""
         return b""
 
     def limit_slots(self, consumer: int, messages_max: int) -> None:
@@ -354,7 +376,8 @@ class QueueDispatch(Dispatch):
             assert not held & pending, "an offset is in two states"
             assert {offset for offset in pending if offset >= self.position} <= set(self.held_ahead)
             held |= pending
-        assert all(self.cursor.unacked_selection(offset, 1) is not None for offset in held), (
+        tracked = (offset for offset in held if offset not in self.skipped_pending)
+        assert all(self.cursor.unacked_selection(offset, 1) is not None for offset in tracked), (
             "an acknowledged offset is still tracked"
         )
         held |= set(self._passed_over)
@@ -422,13 +445,11 @@ class QueueDispatch(Dispatch):
         if ahead and self.cursor.returned.delays:
             ahead &= ~self.cursor.returned.delayed_bits(start, end - start)
         self._remove_waiting(start, seen)
-        self._add_held_ahead(start, ahead)
-        bits = seen | ahead
-        state.pending.add(start, bits)
-        self.unacked += bits.bit_count()
-        self._changed.add(state.id)
+        self._hold_unexamined(state, start, ahead)
+        state.pending.add(start, seen)
+        self.unacked += seen.bit_count()
         if self.cursor.returned.lost:
-            state.suspects.update(start + index for index in self.cursor.returned.suspects(start, bits))
+            state.suspects.update(start + index for index in self.cursor.returned.suspects(start, seen | ahead))
 
     def _may_get(self, consumer: DispatchConsumer) -> bool:
         """Returns whether the consumer may receive messages, ignoring the subscription's limit on unacknowledged
@@ -648,7 +669,7 @@ class QueueDispatch(Dispatch):
         if batch.end_offset <= self.position and not self._is_set_aside(batch):
             self.batches.discard(batch)
 
-    # State transitions of offsets. KeyOrderedDispatch overrides them to maintain its own indices.
+    # State transitions of offsets. SlotDispatch overrides them to maintain its own indices.
 
     def _acked_pending(self, state: DispatchConsumer, pieces: Sequence[tuple[int, int]]) -> int:
         """Accounts for acknowledged messages that were removed from the consumer's pending set. Returns their count."""
@@ -675,7 +696,7 @@ class QueueDispatch(Dispatch):
 
     def _due(self, offsets: BitMap64, slots: Mapping[int, int]) -> None:
         """Requeues messages whose delay has ended."""
-        for start, bits in pieces_of((offset, offset + 1) for offset in offsets):
+        for start, bits in pieces_at(offsets):
             self._add_waiting(start, lowest_below(bits, self.position - start))
 
     def _ready_count(self) -> int:
@@ -694,8 +715,12 @@ class QueueDispatch(Dispatch):
         self.waiting.remove_range(start, end)
         self.reserved.remove_range(start, end)
 
-    def _add_held_ahead(self, start: int, bits: int) -> None:
-        self.held_ahead.add(start, bits)
+    def _hold_unexamined(self, state: DispatchConsumer, start: int, bits: int) -> None:
+        """Makes messages pending that this dispatcher has in no other state."""
+        self.held_ahead.add(start, bits ^ lowest_below(bits, self.position - start))
+        state.pending.add(start, bits)
+        self.unacked += bits.bit_count()
+        self._changed.add(state.id)
 
 
 def _load(consumer: DispatchConsumer) -> int:
@@ -704,4 +729,6 @@ def _load(consumer: DispatchConsumer) -> int:
 
 def lowest_below(bits: int, count: int) -> int:
     """Returns the bits whose index is below `count`."""
+    if count >= bits.bit_length():
+        return bits
     return bits & ones(count) if count > 0 else 0

@@ -6,12 +6,12 @@ Pure: this module does no I/O.
 """
 
 from array import array
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from heapq import heapify, heapreplace
 from itertools import pairwise
 from operator import mul
 
-from magnetar.shard.dispatch.offset_set import CHUNK
+from magnetar.shard.dispatch.offset_set import CHUNK, indices
 from magnetar.wire.batch import BatchBody, BatchHeader, MalformedBatch, kafka_records_of, only_slot, parse_header, slots
 from magnetar.wire.slots import SLOTS, slot_of
 
@@ -93,7 +93,7 @@ class Assignment:
         self.groups: list[int | None] = [None] * count
         self.index: dict[int, int] = {}
         self.consumer_at: dict[int, int] = {}
-        self.table = b""
+        self.table = bytearray()
         self.version = 0
         self._rebuild()
 
@@ -124,6 +124,12 @@ class Assignment:
                 heapreplace(receivers, (receivers[0][0] + 1, receivers[0][1]))
         self._rebuild()
 
+    def move(self, slots: Iterable[int], consumer: int) -> None:
+        """Assigns single slots to a consumer. They return to their groups when any consumer joins or leaves."""
+        self.version += 1
+        for slot in slots:
+            self.table[slot] = self.index[consumer]
+
     def owner(self, slot: int) -> int | None:
         return self.consumer_at.get(self.table[slot])
 
@@ -137,7 +143,7 @@ class Assignment:
         self.version += 1
         byte_of: dict[int | None, bytes] = {consumer: bytes([at]) for consumer, at in self.index.items()}
         byte_of[None] = bytes([UNASSIGNED])
-        self.table = b"".join(map(mul, map(byte_of.__getitem__, self.groups), self._widths))
+        self.table = bytearray().join(map(mul, map(byte_of.__getitem__, self.groups), self._widths))
 
 
 class SlotIndex:
@@ -152,6 +158,19 @@ class SlotIndex:
 
     def __len__(self) -> int:
         return len(self._chunks)
+
+    def of(self, start: int, bits: int) -> Sequence[int]:
+        """Returns the slots of the messages in a bit set."""
+        if not bits:
+            return ()
+        number, within = divmod(start, CHUNK)
+        if within + bits.bit_length() <= CHUNK:
+            chunk = self._chunks[number]
+            if bits & (bits + 1) == 0:
+                return chunk[within : within + bits.bit_length()]
+            return [chunk[within + index] for index in indices(bits)]
+        chunks = self._chunks
+        return [chunks[(start + index) // CHUNK][(start + index) % CHUNK] for index in indices(bits)]
 
     def record(self, first_offset: int, slots: array[int]) -> None:
         done, count = 0, len(slots)
@@ -174,7 +193,7 @@ class SlotIndex:
         """Returns a bit set of the offsets in the chunk at `start` whose slot has a "1" in the table."""
         return bits_of(bytes(map(table.__getitem__, self._chunks[start // CHUNK])))
 
-    def owners(self, start: int, table: bytes) -> bytes:
+    def owners(self, start: int, table: bytes | bytearray) -> bytes:
         """Returns the table's byte for the slot of each offset in the chunk at `start`."""
         return bytes(map(table.__getitem__, self._chunks[start // CHUNK]))
 
