@@ -583,15 +583,67 @@ def test_drain_runs_the_handler_in_this_thread_and_raises_its_error(app, monkeyp
     assert testing.drain(queue, handle) == 3
     assert seen == [(left, threading.current_thread()) for left in (2, 1, 0)]
     jobs.send({"left": 0})
-    postponed, seconds = [], count()
-
-    def now():
-        """Stands still until the handler has run, because an earlier timeout would have another reason."""
-        return next(seconds) if postponed else 0
-
-    monkeypatch.setattr("magnetar.client.testing._handlers.monotonic_clock", lambda: now)
+    assert testing.drain(queue, lambda message: queue.postpone(message, "1h")) == 1
+    monkeypatch.setattr("magnetar.client.testing._handlers.monotonic_clock", lambda: count().__next__)
     with pytest.raises(TimeoutError, match="its backlog is 1"):
-        testing.drain(queue, lambda message: postponed.append(queue.postpone(message, "1h")), timeout=3)
+        testing.drain(queue, handle, timeout=3)
+
+
+@pytest.mark.parametrize("key_ordered", [False, True])
+def test_drain_does_not_wait_for_what_the_handler_postpones_beyond_its_timeout(app, key_ordered):
+    jobs, seen = app.producer(topic := f"postponing-{key_ordered}"), []
+    queue = app.queue_consumer(topic, subscription="work", key_ordered=key_ordered)
+    for payload, key in ((b"late", "ann"), (b"behind", "ann"), (b"soon", "bob")):
+        jobs.send(payload, key=key)
+
+    def handle(message):
+        seen.append(message.payload)
+        if message.payload != b"behind" and seen.count(message.payload) == 1:
+            queue.postpone(message, "1h" if message.payload == b"late" else 0.1)
+
+    testing.drain(queue, handle)
+    assert sorted(seen) == [b"behind"] * (not key_ordered) + [b"late", b"soon", b"soon"]
+
+
+def test_drain_returns_when_the_handler_pauses_the_subscription(app):
+    app.producer("breaking").send(b"job")
+    queue = app.queue_consumer("breaking", subscription="work")
+
+    def handle(message):
+        queue.pause_subscription("5m")
+        queue.postpone(message, 1)
+
+    assert testing.drain(queue, handle) == 1
+
+
+@pytest.mark.parametrize("awaits", [False, True])
+def test_an_async_handler_pauses_the_subscription_of_a_shared_consumer(server, app, awaits):
+    app.producer(topic := f"pausing-{awaits}").send(b"job")
+    queue, ended = app.queue_consumer(topic, subscription="work"), []
+
+    async def handle(message):
+        queue.stop()
+        pausing = queue.pause_subscription("120")
+        ended.append(await pausing if awaits else None)
+
+    app.run({queue: handle})
+    with connect(server.address) as client:
+        assert ended == [None]
+        assert client.admin.subscriptions.describe(topic, "work").paused is not None
+
+
+def test_a_handler_gives_a_built_message_back_without_a_cluster():
+    queue = shared(f"127.0.0.1:{free_port()}", timeout=1).queue_consumer("jobs", subscription="workers")
+    postponed, nacked, dead, done = (testing.message(b"job") for _ in range(4))
+    queue.pause_subscription("5m")
+    queue.postpone(postponed, "60").result()
+    queue.nack(nacked).result()
+    queue.dead_letter(dead, "invalid").result()
+    outcomes = [testing.outcome(one) for one in (postponed, nacked, dead, done)]
+    assert outcomes == [("postpone", 60), ("nack", None), ("dead_letter", None), None]
+    assert (done.skipped, testing.message(b"job", skipped=True).skipped) == (False, True)
+    with pytest.raises(InvalidArgument, match="a delay must be"):
+        queue.postpone(done, "soon")
 
 
 def test_a_message_is_built_from_a_value():

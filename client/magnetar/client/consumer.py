@@ -30,9 +30,10 @@ from magnetar.client._core.completion import Completion
 from magnetar.client._core.dead_letters import DeadLetter, reason_of
 from magnetar.client._core.lifetime import Lifetime, OnlyAsync
 from magnetar.client._core.names import checked_filter, checked_name, full_topic
-from magnetar.client._core.text_forms import Duration, pause_ms_of
+from magnetar.client._core.text_forms import Duration, pause_ms_of, wait_seconds_of
 from magnetar.client._fetcher.ack_timeout_fetcher import AckTimeoutFetcher
 from magnetar.client._fetcher.assignment_task import OnShards
+from magnetar.client._fetcher.built_messages import Outcome, built_source
 from magnetar.client._fetcher.dead_letter_producer import NACKED, DeadLetters
 from magnetar.client._fetcher.nacks import Backoff, delay_in_s
 from magnetar.client._fetcher.progress import Seek
@@ -319,6 +320,12 @@ class Receiver(OnlyAsync, Generic[ValueT_co]):  # noqa: UP046
             await asyncio.sleep(0)
 
 
+def pause_in_s(duration: Duration) -> float:
+    """Converts the argument of `pause_subscription` to seconds. Raises InvalidArgument."""
+    seconds = wait_seconds_of(duration, time.time)
+    return 0.0 if seconds == 0 else pause_ms_of(duration if seconds is None else seconds) / 1000
+
+
 class Consumer(Receiver[ValueT_co]):
     """Base class of stream and queue consumers, which both belong to a subscription."""
 
@@ -402,17 +409,21 @@ class Consumer(Receiver[ValueT_co]):
         """Pauses the subscription for all its consumers, for example while a service that they call is down.
 
         The call never shortens a pause, so an operator's pause without an end stays. A consumer of several topics
-        pauses the subscription in each. See `admin.subscriptions.pause`.
+        pauses the subscription in each, and in those that it discovers during the pause. Calls of several handlers
+        share their requests. See `admin.subscriptions.pause`.
 
         Args:
-            duration: How long the pause lasts, such as 30 or "5m".
+            duration: How long the pause lasts, such as 30, "5m" or the value of a `Retry-After` header. 0 does nothing.
 
         Raises:
-            InvalidArgument: The duration is not positive.
+            InvalidArgument: The duration is invalid.
         """
-        duration_ms = pause_ms_of(duration)
+        await self._begin_pause(duration)
+
+    def _begin_pause(self, duration: Duration) -> Acknowledgement:
+        seconds = pause_in_s(duration)
         self._core.check_usable(outages=False)
-        await asyncio.gather(*(topic.pause_subscription(duration_ms) for topic in self._core.by_topic))
+        return Acknowledgement(self._core.pauses.pause(seconds) if seconds else nothing_to_do())
 
     def stop(self) -> None:
         """Stops delivery: iteration ends, and `receive` raises ConsumerStopped.
@@ -627,7 +638,8 @@ class QueueConsumer(Consumer[ValueT_co]):
         """Calls `handle(message)` for each message, until `stop` is called or the process receives a stop signal.
 
         A message is acknowledged when the handler returns. If the handler raises, the exception is logged and the
-        message is redelivered. If it returns a task or a future, the outcome of that work counts.
+        message is redelivered. If it returns a task or a future, the outcome of that work counts. If an
+        operator skips the message, an `async def` handler is cancelled, and a thread can ask `message.skipped`.
 
         When this method returns, the acknowledgements are durable. If the cluster does not confirm them within the
         client's timeout, closing the consumer waits for them again and then raises an error.
@@ -663,7 +675,7 @@ class QueueConsumer(Consumer[ValueT_co]):
 
         Args:
             messages: A message or a batch.
-            delay: Seconds or a timedelta, at most 24 hours. None uses the consumer's `redelivery` backoff.
+            delay: As for `postpone`. None uses the consumer's `redelivery` backoff.
 
         Returns:
             An awaitable that completes when the nack is stored.
@@ -671,7 +683,9 @@ class QueueConsumer(Consumer[ValueT_co]):
         Raises:
             InvalidArgument: An argument is invalid.
         """
-        delay_s = None if delay is None else delay_in_s(delay)
+        delay_s = None if delay is None else delay_in_s(delay, time.time)
+        if built := built_source(messages):
+            return Acknowledgement(built.record(Outcome("nack", delay_s)))
         if self._core.failure is not None or self._lifetime.over is not None or get_ident() != self._time_slice.thread:
             self._core.check_usable(outages=False)
         if not isinstance(messages, Message | MessageBatch):
@@ -694,7 +708,7 @@ class QueueConsumer(Consumer[ValueT_co]):
 
         Args:
             messages: A message or a batch.
-            delay: Seconds, a timedelta or a text such as "10m", at most 24 hours.
+            delay: Seconds, a timedelta, a text such as "10m", or the value of a `Retry-After` header. At most 24 hours.
 
         Returns:
             An awaitable that completes when the delay is stored.
@@ -702,7 +716,9 @@ class QueueConsumer(Consumer[ValueT_co]):
         Raises:
             InvalidArgument: An argument is invalid.
         """
-        delay_s = delay_in_s(delay)
+        delay_s = delay_in_s(delay, time.time)
+        if built := built_source(messages):
+            return Acknowledgement(built.record(Outcome("postpone", delay_s)))
         self._core.check_usable(outages=False)
         if not isinstance(messages, Message | MessageBatch):
             raise InvalidArgument(f"postpone() takes a Message or a MessageBatch (type=`{type(messages).__name__}`)")
@@ -728,6 +744,8 @@ class QueueConsumer(Consumer[ValueT_co]):
         Raises:
             InvalidArgument: The consumer was created without `dead_letter`.
         """
+        if built := built_source(message):
+            return Acknowledgement(built.record(Outcome("dead_letter")))
         self._core.check_usable(outages=False)
         if not isinstance(message, Message):
             raise InvalidArgument(f"dead_letter() takes a Message (type=`{type(message).__name__}`)")

@@ -256,6 +256,19 @@ class Message(Generic[ValueT_co]):  # noqa: UP046
         """How often the message was delivered before, to any consumer of the subscription."""
         return self._batch.redelivery_count(self._index)
 
+    @property
+    def skipped(self) -> bool:
+        """Whether this queue message was skipped after the application received it. Any thread can ask.
+
+        A handler that sees True should return soon, because the message keeps its place under the subscription's limits
+        until then. The message is not retried and does not become a dead letter, even if the handler raises.
+        """
+        skipped, offset = self._batch.skipped, self._batch.offsets[self._index]
+        if not skipped or offset not in skipped:
+            return False
+        skipped[offset] = True
+        return True
+
     def copy(self) -> Message[ValueT_co]:
         """Returns a copy of the message that does not share memory with its batch.
 
@@ -332,10 +345,12 @@ class Message(Generic[ValueT_co]):  # noqa: UP046
         batch = self._batch
         if batch.returned and batch.indices[self._index] in batch.returned:
             return
-        if error is None and not (batch.committing and batch.indices[self._index] in batch.committing):
+        if batch.skipped and batch.skipped.get(batch.offsets[self._index]):
+            batch.source.interrupted(batch, self._index)  # Undoing the skip leaves out what was acknowledged.
+        elif error is None and not (batch.committing and batch.indices[self._index] in batch.committing):
             batch.source.ack(batch, self._index)
             return
-        if error is None or isinstance(error, KeyboardInterrupt | GeneratorExit):
+        elif error is None or isinstance(error, KeyboardInterrupt | GeneratorExit):
             # The application has stopped waiting for a commit that may still fail, the program is exiting, or the
             # enclosing generator is closing. This is not a failed attempt.
             batch.source.interrupted(batch, self._index)
@@ -429,6 +444,11 @@ class MessageBatch(Generic[ValueT_co]):  # noqa: UP046
     """
     committing: set[int] | None = None
     """Like `returned`, for the messages of transactions whose commit has begun and has not succeeded."""
+    skipped: dict[int, bool] | None = None
+    """In a queue, the offsets of the shard's messages that were skipped while the application had them.
+
+    The value says whether the application knows, in which case its handler may have returned without doing the job.
+    """
 
     def __copy__(self) -> Self:
         return self
@@ -746,7 +766,7 @@ class MessageBatch(Generic[ValueT_co]):  # noqa: UP046
     def _inherit(self, whole: MessageBatch) -> None:
         self.decode, self.cursor_version = whole.decode, whole.cursor_version
         self.is_key_ordered, self.excused = whole.is_key_ordered, whole.excused
-        self.returned, self.committing = whole.returned, whole.committing
+        self.returned, self.committing, self.skipped = whole.returned, whole.committing, whole.skipped
 
     def _note_returned(self, index: int | None = None) -> None:
         """Records that the application has given back the message at this index, or all messages."""

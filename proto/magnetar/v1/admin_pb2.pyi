@@ -698,12 +698,24 @@ class SkipMessagesRequest(_message.Message):
     def __init__(self, topic: _Optional[str] = ..., subscription: _Optional[str] = ..., count: _Optional[int] = ..., before_us: _Optional[int] = ..., offset: _Optional[int] = ..., shard_id: _Optional[int] = ..., passed_on: bool = ..., dry_run: bool = ..., ranges: _Optional[_Iterable[_Union[OffsetRange, _Mapping]]] = ..., is_original_id: bool = ..., is_listed: bool = ...) -> None: ...
 
 class SkipMessagesResponse(_message.Message):
-    __slots__ = ("messages", "ranges")
+    __slots__ = ("messages", "ranges", "states")
     MESSAGES_FIELD_NUMBER: _ClassVar[int]
     RANGES_FIELD_NUMBER: _ClassVar[int]
+    STATES_FIELD_NUMBER: _ClassVar[int]
     messages: int
     ranges: _containers.RepeatedCompositeFieldContainer[OffsetRange]
-    def __init__(self, messages: _Optional[int] = ..., ranges: _Optional[_Iterable[_Union[OffsetRange, _Mapping]]] = ...) -> None: ...
+    states: SkippedStates
+    def __init__(self, messages: _Optional[int] = ..., ranges: _Optional[_Iterable[_Union[OffsetRange, _Mapping]]] = ..., states: _Optional[_Union[SkippedStates, _Mapping]] = ...) -> None: ...
+
+class SkippedStates(_message.Message):
+    __slots__ = ("waiting", "running", "finished")
+    WAITING_FIELD_NUMBER: _ClassVar[int]
+    RUNNING_FIELD_NUMBER: _ClassVar[int]
+    FINISHED_FIELD_NUMBER: _ClassVar[int]
+    waiting: int
+    running: int
+    finished: int
+    def __init__(self, waiting: _Optional[int] = ..., running: _Optional[int] = ..., finished: _Optional[int] = ...) -> None: ...
 
 class OffsetRange(_message.Message):
     __slots__ = ("shard_id", "first_offset", "end_offset")

@@ -391,7 +391,7 @@ class ProducerWindow(_message.Message):
     def __init__(self, handle: _Optional[int] = ..., window_bytes: _Optional[int] = ..., throttled: bool = ...) -> None: ...
 
 class ConsumeRequest(_message.Message):
-    __slots__ = ("hello", "open", "open_readers", "credits", "acks", "nacks", "seeks", "close", "leases")
+    __slots__ = ("hello", "open", "open_readers", "credits", "acks", "nacks", "seeks", "close", "leases", "skip_replies")
     HELLO_FIELD_NUMBER: _ClassVar[int]
     OPEN_FIELD_NUMBER: _ClassVar[int]
     OPEN_READERS_FIELD_NUMBER: _ClassVar[int]
@@ -401,6 +401,7 @@ class ConsumeRequest(_message.Message):
     SEEKS_FIELD_NUMBER: _ClassVar[int]
     CLOSE_FIELD_NUMBER: _ClassVar[int]
     LEASES_FIELD_NUMBER: _ClassVar[int]
+    SKIP_REPLIES_FIELD_NUMBER: _ClassVar[int]
     hello: _common_pb2.Hello
     open: _containers.RepeatedCompositeFieldContainer[OpenSubscription]
     open_readers: _containers.RepeatedCompositeFieldContainer[OpenReader]
@@ -410,10 +411,11 @@ class ConsumeRequest(_message.Message):
     seeks: _containers.RepeatedCompositeFieldContainer[Seek]
     close: _containers.RepeatedCompositeFieldContainer[CloseConsumer]
     leases: _containers.RepeatedCompositeFieldContainer[LeaseRequest]
-    def __init__(self, hello: _Optional[_Union[_common_pb2.Hello, _Mapping]] = ..., open: _Optional[_Iterable[_Union[OpenSubscription, _Mapping]]] = ..., open_readers: _Optional[_Iterable[_Union[OpenReader, _Mapping]]] = ..., credits: _Optional[_Iterable[_Union[Credit, _Mapping]]] = ..., acks: _Optional[_Iterable[_Union[Ack, _Mapping]]] = ..., nacks: _Optional[_Iterable[_Union[Nack, _Mapping]]] = ..., seeks: _Optional[_Iterable[_Union[Seek, _Mapping]]] = ..., close: _Optional[_Iterable[_Union[CloseConsumer, _Mapping]]] = ..., leases: _Optional[_Iterable[_Union[LeaseRequest, _Mapping]]] = ...) -> None: ...
+    skip_replies: _containers.RepeatedCompositeFieldContainer[SkipReply]
+    def __init__(self, hello: _Optional[_Union[_common_pb2.Hello, _Mapping]] = ..., open: _Optional[_Iterable[_Union[OpenSubscription, _Mapping]]] = ..., open_readers: _Optional[_Iterable[_Union[OpenReader, _Mapping]]] = ..., credits: _Optional[_Iterable[_Union[Credit, _Mapping]]] = ..., acks: _Optional[_Iterable[_Union[Ack, _Mapping]]] = ..., nacks: _Optional[_Iterable[_Union[Nack, _Mapping]]] = ..., seeks: _Optional[_Iterable[_Union[Seek, _Mapping]]] = ..., close: _Optional[_Iterable[_Union[CloseConsumer, _Mapping]]] = ..., leases: _Optional[_Iterable[_Union[LeaseRequest, _Mapping]]] = ..., skip_replies: _Optional[_Iterable[_Union[SkipReply, _Mapping]]] = ...) -> None: ...
 
 class OpenSubscription(_message.Message):
-    __slots__ = ("handle", "topic", "shard_id", "subscription", "type", "key_ordered", "start", "consumer", "held", "followed", "nacked", "stands_by", "subscription_id", "positions", "release_timeout_ms", "started_us", "local", "dead_letter_topic", "inherits_key_order", "takes_leases", "must_exist", "where", "consumer_count")
+    __slots__ = ("handle", "topic", "shard_id", "subscription", "type", "key_ordered", "start", "consumer", "held", "followed", "nacked", "stands_by", "subscription_id", "positions", "release_timeout_ms", "started_us", "local", "dead_letter_topic", "inherits_key_order", "takes_leases", "must_exist", "where", "consumer_count", "follows_skips", "acknowledging")
     HANDLE_FIELD_NUMBER: _ClassVar[int]
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     SHARD_ID_FIELD_NUMBER: _ClassVar[int]
@@ -437,6 +439,8 @@ class OpenSubscription(_message.Message):
     MUST_EXIST_FIELD_NUMBER: _ClassVar[int]
     WHERE_FIELD_NUMBER: _ClassVar[int]
     CONSUMER_COUNT_FIELD_NUMBER: _ClassVar[int]
+    FOLLOWS_SKIPS_FIELD_NUMBER: _ClassVar[int]
+    ACKNOWLEDGING_FIELD_NUMBER: _ClassVar[int]
     handle: int
     topic: str
     shard_id: int
@@ -460,7 +464,21 @@ class OpenSubscription(_message.Message):
     must_exist: bool
     where: _containers.RepeatedCompositeFieldContainer[_metadata_pb2.FilterCondition]
     consumer_count: int
-    def __init__(self, handle: _Optional[int] = ..., topic: _Optional[str] = ..., shard_id: _Optional[int] = ..., subscription: _Optional[str] = ..., type: _Optional[_Union[_metadata_pb2.SubscriptionType, str]] = ..., key_ordered: bool = ..., start: _Optional[_Union[_metadata_pb2.StartPosition, _Mapping]] = ..., consumer: _Optional[str] = ..., held: _Optional[_Iterable[_Union[_common_pb2.Range, _Mapping]]] = ..., followed: _Optional[int] = ..., nacked: _Optional[_Iterable[_Union[ReturnedMessages, _Mapping]]] = ..., stands_by: bool = ..., subscription_id: _Optional[int] = ..., positions: _Optional[int] = ..., release_timeout_ms: _Optional[int] = ..., started_us: _Optional[int] = ..., local: bool = ..., dead_letter_topic: _Optional[str] = ..., inherits_key_order: bool = ..., takes_leases: bool = ..., must_exist: bool = ..., where: _Optional[_Iterable[_Union[_metadata_pb2.FilterCondition, _Mapping]]] = ..., consumer_count: _Optional[int] = ...) -> None: ...
+    follows_skips: bool
+    acknowledging: _containers.RepeatedCompositeFieldContainer[_common_pb2.Range]
+    def __init__(self, handle: _Optional[int] = ..., topic: _Optional[str] = ..., shard_id: _Optional[int] = ..., subscription: _Optional[str] = ..., type: _Optional[_Union[_metadata_pb2.SubscriptionType, str]] = ..., key_ordered: bool = ..., start: _Optional[_Union[_metadata_pb2.StartPosition, _Mapping]] = ..., consumer: _Optional[str] = ..., held: _Optional[_Iterable[_Union[_common_pb2.Range, _Mapping]]] = ..., followed: _Optional[int] = ..., nacked: _Optional[_Iterable[_Union[ReturnedMessages, _Mapping]]] = ..., stands_by: bool = ..., subscription_id: _Optional[int] = ..., positions: _Optional[int] = ..., release_timeout_ms: _Optional[int] = ..., started_us: _Optional[int] = ..., local: bool = ..., dead_letter_topic: _Optional[str] = ..., inherits_key_order: bool = ..., takes_leases: bool = ..., must_exist: bool = ..., where: _Optional[_Iterable[_Union[_metadata_pb2.FilterCondition, _Mapping]]] = ..., consumer_count: _Optional[int] = ..., follows_skips: bool = ..., acknowledging: _Optional[_Iterable[_Union[_common_pb2.Range, _Mapping]]] = ...) -> None: ...
+
+class SkipReply(_message.Message):
+    __slots__ = ("handle", "running", "waiting", "finished")
+    HANDLE_FIELD_NUMBER: _ClassVar[int]
+    RUNNING_FIELD_NUMBER: _ClassVar[int]
+    WAITING_FIELD_NUMBER: _ClassVar[int]
+    FINISHED_FIELD_NUMBER: _ClassVar[int]
+    handle: int
+    running: _containers.RepeatedCompositeFieldContainer[_common_pb2.Range]
+    waiting: _containers.RepeatedCompositeFieldContainer[_common_pb2.Range]
+    finished: _containers.RepeatedCompositeFieldContainer[_common_pb2.Range]
+    def __init__(self, handle: _Optional[int] = ..., running: _Optional[_Iterable[_Union[_common_pb2.Range, _Mapping]]] = ..., waiting: _Optional[_Iterable[_Union[_common_pb2.Range, _Mapping]]] = ..., finished: _Optional[_Iterable[_Union[_common_pb2.Range, _Mapping]]] = ...) -> None: ...
 
 class ReturnedMessages(_message.Message):
     __slots__ = ("ranges", "delay_ms", "uncounted", "keyless")
@@ -491,7 +509,7 @@ class OpenReader(_message.Message):
     def __init__(self, handle: _Optional[int] = ..., topic: _Optional[str] = ..., shard_id: _Optional[int] = ..., start: _Optional[_Union[_metadata_pb2.StartPosition, _Mapping]] = ..., needs_tombstones: bool = ..., compacted_to: _Optional[int] = ...) -> None: ...
 
 class Credit(_message.Message):
-    __slots__ = ("handle", "messages", "bytes", "stop", "slot_messages_max", "unused", "withdraw")
+    __slots__ = ("handle", "messages", "bytes", "stop", "slot_messages_max", "unused", "withdraw", "leaving")
     HANDLE_FIELD_NUMBER: _ClassVar[int]
     MESSAGES_FIELD_NUMBER: _ClassVar[int]
     BYTES_FIELD_NUMBER: _ClassVar[int]
@@ -499,6 +517,7 @@ class Credit(_message.Message):
     SLOT_MESSAGES_MAX_FIELD_NUMBER: _ClassVar[int]
     UNUSED_FIELD_NUMBER: _ClassVar[int]
     WITHDRAW_FIELD_NUMBER: _ClassVar[int]
+    LEAVING_FIELD_NUMBER: _ClassVar[int]
     handle: int
     messages: int
     bytes: int
@@ -506,7 +525,8 @@ class Credit(_message.Message):
     slot_messages_max: int
     unused: int
     withdraw: bool
-    def __init__(self, handle: _Optional[int] = ..., messages: _Optional[int] = ..., bytes: _Optional[int] = ..., stop: bool = ..., slot_messages_max: _Optional[int] = ..., unused: _Optional[int] = ..., withdraw: bool = ...) -> None: ...
+    leaving: bool
+    def __init__(self, handle: _Optional[int] = ..., messages: _Optional[int] = ..., bytes: _Optional[int] = ..., stop: bool = ..., slot_messages_max: _Optional[int] = ..., unused: _Optional[int] = ..., withdraw: bool = ..., leaving: bool = ...) -> None: ...
 
 class Ack(_message.Message):
     __slots__ = ("handle", "request_id", "floor", "ranges", "seeks", "positions", "tag", "deferrable")
@@ -725,7 +745,7 @@ class ConsumerError(_message.Message):
     def __init__(self, handle: _Optional[int] = ..., error: _Optional[_Union[_common_pb2.Error, _Mapping]] = ...) -> None: ...
 
 class ConsumerNotice(_message.Message):
-    __slots__ = ("handle", "active", "caught_up_to", "end_of_shard", "sought", "release_within_ms", "consumer_count", "mode", "seeks", "positions", "acknowledged")
+    __slots__ = ("handle", "active", "caught_up_to", "end_of_shard", "sought", "release_within_ms", "consumer_count", "mode", "seeks", "positions", "acknowledged", "skipped")
     HANDLE_FIELD_NUMBER: _ClassVar[int]
     ACTIVE_FIELD_NUMBER: _ClassVar[int]
     CAUGHT_UP_TO_FIELD_NUMBER: _ClassVar[int]
@@ -737,6 +757,7 @@ class ConsumerNotice(_message.Message):
     SEEKS_FIELD_NUMBER: _ClassVar[int]
     POSITIONS_FIELD_NUMBER: _ClassVar[int]
     ACKNOWLEDGED_FIELD_NUMBER: _ClassVar[int]
+    SKIPPED_FIELD_NUMBER: _ClassVar[int]
     handle: int
     active: bool
     caught_up_to: int
@@ -748,4 +769,5 @@ class ConsumerNotice(_message.Message):
     seeks: int
     positions: int
     acknowledged: _containers.RepeatedCompositeFieldContainer[_common_pb2.Range]
-    def __init__(self, handle: _Optional[int] = ..., active: bool = ..., caught_up_to: _Optional[int] = ..., end_of_shard: _Optional[int] = ..., sought: _Optional[int] = ..., release_within_ms: _Optional[int] = ..., consumer_count: _Optional[int] = ..., mode: _Optional[_Union[DeliveryMode, _Mapping]] = ..., seeks: _Optional[int] = ..., positions: _Optional[int] = ..., acknowledged: _Optional[_Iterable[_Union[_common_pb2.Range, _Mapping]]] = ...) -> None: ...
+    skipped: _containers.RepeatedCompositeFieldContainer[_common_pb2.Range]
+    def __init__(self, handle: _Optional[int] = ..., active: bool = ..., caught_up_to: _Optional[int] = ..., end_of_shard: _Optional[int] = ..., sought: _Optional[int] = ..., release_within_ms: _Optional[int] = ..., consumer_count: _Optional[int] = ..., mode: _Optional[_Union[DeliveryMode, _Mapping]] = ..., seeks: _Optional[int] = ..., positions: _Optional[int] = ..., acknowledged: _Optional[_Iterable[_Union[_common_pb2.Range, _Mapping]]] = ..., skipped: _Optional[_Iterable[_Union[_common_pb2.Range, _Mapping]]] = ...) -> None: ...

@@ -40,6 +40,7 @@ from magnetar.node.rpc import GONE, RpcError, ServerStream, invalid_argument, pa
 from magnetar.runtime.shielding import shield
 from magnetar.shard.dispatch.dispatcher import Deliver
 from magnetar.shard.dispatch.leases import LeaseAction
+from magnetar.shard.dispatch.skipped import JobState
 from magnetar.shard.shard import ServedShard, check_tag
 from magnetar.shard.subscriptions.lease_requests import lease_request
 from magnetar.shard.subscriptions.queue_subscription import QueueSubscription
@@ -154,6 +155,10 @@ class OpenConsumer:
         acknowledged = [common_pb2.Range(start=start, end=end) for start, end in ranges]
         self._session.outbox.notify(broker_pb2.ConsumerNotice(handle=self.handle, acknowledged=acknowledged))
 
+    def skipped(self, ranges: Sequence[Range]) -> None:
+        skipped = [common_pb2.Range(start=start, end=end) for start, end in ranges]
+        self._session.outbox.notify(broker_pb2.ConsumerNotice(handle=self.handle, skipped=skipped))
+
     def mode_changed(self, mode: DeliveryMode) -> None:
         self._session.outbox.notify(broker_pb2.ConsumerNotice(handle=self.handle, mode=mode._asdict()))
 
@@ -262,6 +267,12 @@ class OpenConsumer:
             raise invalid_argument(f"a reader cannot acknowledge or seek: open a subscription (handle=`{self.handle}`)")
         return self.source.subscription
 
+    def of_queue(self) -> QueueSubscription:
+        """Like `of_subscription`, for a request that only a queue accepts."""
+        if not isinstance(queue := self.of_subscription(), QueueSubscription):
+            raise invalid_argument(f"the request needs a queue subscription (handle=`{self.handle}`)")
+        return queue
+
 
 class ConsumeSession:
     """The broker's side of one Consume stream. Implements the rules in the module docstring."""
@@ -350,11 +361,13 @@ class ConsumeSession:
 
     def _act_on(self, frame: broker_pb2.ConsumeRequest) -> None:
         items = len(frame.credits) + len(frame.acks) + len(frame.nacks) + len(frame.seeks) + len(frame.close)
-        items += len(frame.leases)
+        items += len(frame.leases) + len(frame.skip_replies)
         if items > ITEMS_MAX:
             raise violation(f"too many items in one frame: split it (items=`{items}` max=`{ITEMS_MAX}`)")
         ranges = sum([len(ack.ranges) for ack in frame.acks])
-        if frame.open or frame.nacks or frame.close or frame.leases:
+        if frame.open or frame.nacks or frame.close or frame.leases or frame.skip_replies:
+            ranges += sum(len(one.running) + len(one.waiting) + len(one.finished) for one in frame.skip_replies)
+            ranges += sum(len(one.acknowledging) for one in frame.open)
             ranges += sum(len(nack.ranges) for nack in frame.nacks)
             ranges += sum(len(one.held) + sum(len(given.ranges) for given in one.nacked) for one in frame.open)
             ranges += sum(len(nack.keyless) for nack in frame.nacks)
@@ -369,6 +382,8 @@ class ConsumeSession:
             self._open(reader.handle, "", self._open_reader, reader)
         for credit in frame.credits:
             self._to_handle(credit.handle, self._credit, credit)
+        for reply in frame.skip_replies:  # A cancelled handler's message may be returned in the same frame.
+            self._to_handle(reply.handle, self._answer_skip, reply)
         for ack in frame.acks:
             self._to_handle(ack.handle, self._ack, ack, ack.request_id)
         for lease in frame.leases:
@@ -413,6 +428,8 @@ class ConsumeSession:
         source = consumer.source
         assert source is not None
         if credit.stop:
+            if credit.leaving:
+                consumer.of_queue().expect_exit(consumer)
             source.stop()
             return
         if credit.withdraw:
@@ -426,6 +443,12 @@ class ConsumeSession:
             if not credit.messages and not credit.bytes:
                 return
         source.credit(credit.messages, credit.bytes)
+
+    def _answer_skip(self, consumer: OpenConsumer, reply: broker_pb2.SkipReply) -> None:
+        queue = consumer.of_queue()
+        queue.answer_skip(consumer, ranges_of(reply.running), JobState.RUNNING)
+        queue.answer_skip(consumer, ranges_of(reply.waiting), JobState.WAITING)
+        queue.answer_skip(consumer, ranges_of(reply.finished), JobState.FINISHED)
 
     def _nack(self, consumer: OpenConsumer, nack: broker_pb2.Nack) -> None:
         positions = nack.positions if nack.HasField("positions") else None
@@ -515,8 +538,13 @@ class ConsumeSession:
         source = await self._broker.consuming.subscribe(self._stream, request, consumer)
         consumer.opened(source)
         queue = None if source is None else source.subscription
-        if request.HasField("consumer_count") and isinstance(queue, QueueSubscription) and queue.is_attached(consumer):
-            is_same = request.subscription_id == queue.subscription_id
+        if not isinstance(queue, QueueSubscription) or not queue.is_attached(consumer):
+            return
+        is_same = request.subscription_id == queue.subscription_id
+        if request.follows_skips and not request.takes_leases:
+            held = ranges_of(request.held) if is_same and request.positions == queue.positions else ()
+            queue.follow_skips(consumer, consumer.skipped, held, ranges_of(request.acknowledging))
+        if request.HasField("consumer_count"):
             queue.share_count(consumer, request.consumer_count if is_same else 0, consumer.counted)
 
     async def _open_reader(self, consumer: OpenConsumer, request: broker_pb2.OpenReader) -> None:

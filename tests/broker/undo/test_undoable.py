@@ -114,6 +114,17 @@ async def test_an_undo_leaves_out_what_a_worker_held_and_has_acknowledged_since_
     assert await cluster.backlog(COPY, "s", 6) == [0, 2, 4, 5, 6, 7]
 
 
+async def test_an_undo_repeats_a_job_whose_handler_returned_because_it_was_skipped(cluster, subscriptions):
+    async with cluster.client.queue_consumer("t", subscription="s") as queue:
+        asked, unaware = [await queue.receive(timeout=20) for _ in range(2)]
+        async with asked, unaware:
+            await subscriptions.skip("t", "s", count=3)
+            assert asked.skipped
+    [change] = await cluster.admin.topics.undoable()
+    await undo(cluster, change)
+    assert await cluster.backlog(COPY, "s", 2) == [0, 2]
+
+
 async def test_a_streams_acknowledgement_covers_only_the_skipped_messages_that_it_held(cluster, subscriptions):
     await subscriptions.create("t", "log", type="stream", start=EARLIEST)
     await cluster.moment()

@@ -33,8 +33,8 @@ def test_a_backoff_doubles_up_to_its_last_value() -> None:
         lambda: Backoff(2, 1),
         lambda: Backoff(-1, 1),
         lambda: Backoff("1", "5"),  # type: ignore[arg-type]
-        lambda: delay_in_s(-1),
-        lambda: delay_in_s(86_401),
+        lambda: delay_in_s(-1, lambda: 0.0),
+        lambda: delay_in_s(86_401, lambda: 0.0),
     ],
 )
 def test_impossible_delays_are_refused(wrong: Callable[[], object]) -> None:
@@ -238,3 +238,16 @@ async def test_without_the_feature_a_message_that_was_given_back_is_not_acknowle
         queue.nack(message)
         assert (await queue.receive(5)).redelivery_count == 1
         assert not shard.subscriptions["q"].acked
+
+
+@pytest.mark.parametrize(
+    ("header", "seconds"),
+    [("2", 2), ("0", 0), (" 1.5 ", 1.5), ("Thu, 01 Jan 1970 00:02:00 GMT", 20), ("Thu, 01 Jan 1970 00:00:01 GMT", 0)],
+)
+def test_a_delay_can_be_the_value_of_a_retry_after_header(header, seconds):
+    assert delay_in_s(header, lambda: 100.0) == seconds
+
+
+def test_other_durations_name_the_missing_unit():
+    with pytest.raises(InvalidArgument, match="needs a unit"):
+        Backoff("2")

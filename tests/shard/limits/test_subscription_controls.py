@@ -10,6 +10,7 @@ import pytest
 
 from magnetar.broker.stats.subscription_rates import SubscriptionRates
 from magnetar.client import EARLIEST, DeadLetter, OperationRefused, connect, sync
+from magnetar.client._consumer.topic_consumer import TopicConsumer
 from magnetar.client.consumer import core_of
 from magnetar.node.rpc import unavailable
 from testing.broker_world import PATIENCE_S, eventually
@@ -208,6 +209,40 @@ async def test_a_worker_does_not_end_the_pause_of_an_operator(client):
     async with client.queue_consumer("jobs", subscription="workers") as queue:
         await queue.pause_subscription("1s")
     assert (await client.admin.subscriptions.describe(*JOBS)).paused == paused
+
+
+async def test_handlers_that_pause_together_share_their_requests(client, monkeypatch):
+    for topic in ("jobs-a", "jobs-b"):
+        await fill(client, 0, topic=topic)
+    requests, send = [], TopicConsumer.pause_subscription
+    monkeypatch.setattr(TopicConsumer, "pause_subscription", lambda *both: requests.append(both) or send(*both))
+    async with client.queue_consumer("jobs-*", subscription="workers") as queue:
+        await queue.pause_subscription("0")
+        await asyncio.gather(*(queue.pause_subscription("60") for _ in range(8)))
+        assert len(requests) == 2
+        shorter = asyncio.create_task(queue.pause_subscription(120))
+        await eventually(lambda: len(requests) > 2)
+        await asyncio.gather(shorter, *(queue.pause_subscription(hours * 3600) for hours in (2, 1)))
+        assert len(requests) == 6
+    paused = (await client.admin.subscriptions.describe("jobs-b", "workers")).paused
+    assert 7100 < paused.until.timestamp() - time.time() < 7201
+
+
+@pytest.mark.parametrize("is_resumed", [False, True])
+async def test_a_consumer_with_a_pattern_extends_its_pause_to_a_new_topic(client, is_resumed):
+    await fill(client, 0, topic="jobs-old")
+    jobs = Jobs()
+    async with working(client, jobs, topic="jobs-*") as [queue]:
+        await queue.pause_subscription("10m")
+        if is_resumed:
+            await client.admin.subscriptions.resume("jobs-old", "workers")
+            await eventually(lambda: not core_of(queue).has_paused)
+        await publish(client, range(5), "jobs-new")
+        if not is_resumed:
+            await eventually(lambda: [one.is_paused for one in core_of(queue).subscription_fetchers] == [True, True])
+            assert not jobs.started
+            await client.admin.subscriptions.resume("jobs-new", "workers")
+        await jobs.until(5)
 
 
 # --- rates ---

@@ -24,6 +24,7 @@ from magnetar.client._core.receivers import Receivers
 from magnetar.client._fetcher.assignment_task import AssignmentTask, OnShards
 from magnetar.client._fetcher.dead_letter_producer import DeadLetters
 from magnetar.client._fetcher.nacks import Backoff
+from magnetar.client._fetcher.pause_requests import PauseRequests
 from magnetar.client._fetcher.queue_fetcher import QueueFetcher
 from magnetar.client._fetcher.shard_fetcher import ReaderFetcher, ShardFetcher
 from magnetar.client._fetcher.subscription_fetcher import SubscriptionFetcher, nothing_to_do
@@ -34,6 +35,12 @@ from magnetar.client.message import Message, MessageBatch
 from magnetar.wire.filters import Filter, filter_text
 
 T = TypeVar("T")
+
+LEAVING_AFTER_S = 2.0
+"""How long after `stop()` a consumer tells the brokers that its process may be killed.
+
+If it told them at once, a message could crash any number of workers whose handlers first call `stop()`.
+"""
 
 log = logging.getLogger("magnetar.client")
 
@@ -82,6 +89,11 @@ class ConsumerCore(ConsumerStatus, ABC):
         self.has_deadlines = has_deadlines
         self.on_overdue: list[Callable[[int, int], None]] = []
         """Worker callbacks, each called with the shard and offset of a message whose ack timeout has expired."""
+        self.on_skipped: list[Callable[[ShardFetcher, Set[int]], None]] = []
+        """Worker callbacks, each called with a fetcher and the offsets of its messages that were skipped."""
+        self.is_leaving = False
+        self._leaving_timer: asyncio.TimerHandle | None = None
+        self.pauses = PauseRequests(self._pause_topics)
         self.stop_at_end = stop_at_end
         self.taken_at_once = 1
         self.slot_messages_max = 0
@@ -123,10 +135,19 @@ class ConsumerCore(ConsumerStatus, ABC):
             self.demand.stop()
         for check in self._shard_checks.values():
             check.cancel()
-        await self._stop_topics()
+        if self._leaving_timer is not None:
+            self._leaving_timer.cancel()
+        try:
+            await self.pauses.stop()
+        finally:
+            await self._stop_topics()
 
     @abstractmethod
     async def _stop_topics(self) -> None: ...
+
+    @abstractmethod
+    async def _pause_topics(self, until: float) -> None:
+        """Pauses the subscription of each topic until this time of the event loop. Raises MagnetarError."""
 
     def note_other_filter(self, topic: str, where: Filter) -> None:
         if where in self._logged_filters:
@@ -307,6 +328,13 @@ class ConsumerCore(ConsumerStatus, ABC):
                 batch.source.release(batch)
             self._wake_fetchers()
             self.changed.set()
+            if self.subscription and self.lifetime.is_open:
+                self._leaving_timer = asyncio.get_running_loop().call_later(LEAVING_AFTER_S, self.expect_exit)
+
+    def expect_exit(self) -> None:
+        """Tells the brokers that the process may be killed, and that its messages would not be at fault."""
+        self.is_leaving = True
+        self._wake_fetchers()
 
     def release(self, messages: Iterable[Message]) -> None:
         """Returns queue messages to the broker, unless the application has already tried to acknowledge or nack them.
@@ -420,6 +448,10 @@ class ConsumerCore(ConsumerStatus, ABC):
         for callback in self.on_overdue:
             callback(shard_id, offset)
 
+    def skipped(self, fetcher: ShardFetcher, offsets: Set[int]) -> None:
+        for callback in self.on_skipped:
+            callback(fetcher, offsets)
+
     def drop_buffered(self, fetcher: ShardFetcher) -> None:
         if self.assignment is None:
             self.receive_queue.drop_from(fetcher)
@@ -469,6 +501,9 @@ class SingleTopic(ConsumerCore):
 
     async def _stop_topics(self) -> None:
         await self.topic_consumer.stop()
+
+    async def _pause_topics(self, until: float) -> None:
+        await self.topic_consumer.pause_subscription(until)
 
     @property
     def by_topic(self) -> list[TopicConsumer]:

@@ -8,6 +8,7 @@ import asyncio
 import logging
 from collections import Counter
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Any
 
 from magnetar.client._consumer.core import ConsumerCore, SingleTopic
@@ -25,9 +26,10 @@ from magnetar.client._fetcher.dead_letter_producer import DeadLetters
 from magnetar.client._fetcher.queue_fetcher import QueueFetcher
 from magnetar.client._transport.broker_error import BrokerError
 from magnetar.client._transport.lookup import Layout
-from magnetar.client.errors import InvalidArgument, MagnetarError, RetriableError, TopicNotFound
+from magnetar.client.errors import InvalidArgument, MagnetarError, RetriableError, SubscriptionNotFound, TopicNotFound
 from magnetar.client.message import MessageBatch
 from magnetar.client.positions import EARLIEST, start_of_subscription
+from magnetar.runtime.bounded import bounded_map
 from magnetar.runtime.shielding import shield
 from magnetar.runtime.tasks import TaskSet
 from magnetar.v1 import broker_pb2, metadata_pb2
@@ -117,6 +119,7 @@ class MultiTopicMember(TopicConsumer):
         super().__init__(whole, status, topic, settings, whole.letters_for(topic))
         self._whole = whole
         self._is_open = False
+        self.awaits_pause = whole.has_paused
 
     async def open(self, check: Callable[[Layout], None]) -> None:
         await super().open(check)
@@ -127,6 +130,21 @@ class MultiTopicMember(TopicConsumer):
         self._is_open = True
         self.status = self._whole
         self.status.changed.set()
+        if self.awaits_pause or self._whole.has_paused:
+            self._tasks.spawn(self._join_pause())
+
+    async def _join_pause(self) -> None:
+        """Extends the consumer's pause to this topic, which did not have the subscription when the pause began."""
+        while self._whole.has_paused:
+            try:
+                await self.pause_subscription(self._whole.pauses.until)
+                break
+            except MagnetarError as error:
+                log.warning("a new topic could not be paused yet (topic=`%s` error=`%s`)", self.topic, error)
+                await asyncio.sleep(RETRY_S)
+        self.awaits_pause = False
+        for fetcher in self.fetchers.values():
+            fetcher.wake()
 
     def _bytes_for_each(self, shards: int) -> int:
         return max(TOPIC_BYTES_MIN, BUFFER_BYTES // (shards * self._whole.number))
@@ -390,6 +408,24 @@ class SeveralTopics(ConsumerCore):
                 self.assignment.lose(shard_id)
         self._tasks.spawn(part.stop())
         self.changed.set()
+
+    # --- pauses ---
+
+    async def _pause_topics(self, until: float) -> None:
+        async def pause(part: TopicConsumer) -> None:
+            with suppress(TopicNotFound, SubscriptionNotFound):  # The topic is being opened, or was just deleted.
+                await part.pause_subscription(until)
+
+        await bounded_map(pause, self.by_topic)
+
+    @property
+    def has_paused(self) -> bool:
+        """Whether this consumer has paused its subscription, and no operator has resumed it in all topics since."""
+        if asyncio.get_running_loop().time() >= self.pauses.until:
+            return False
+        fetchers = self._queue_fetchers()
+        was_resumed = any(one.resumed_at > self.pauses.asked_at for one in fetchers)
+        return self.pauses.is_sending or not was_resumed or any(one.is_paused for one in fetchers)
 
     # --- priorities ---
 

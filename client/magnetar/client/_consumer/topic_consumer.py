@@ -7,6 +7,7 @@ order in which the application receives parent and child shards.
 
 import asyncio
 import logging
+import math
 import os
 import random
 import secrets
@@ -141,6 +142,7 @@ class TopicConsumer:
         self.topic = topic
         self.letters = letters
         self.consumer_name = ""
+        self.awaits_pause = False
         self.status = status
         self.fetchers: dict[int, ShardFetcher] = {}
         self.starts: Mapping[int, metadata_pb2.StartPosition | None] = {}
@@ -257,8 +259,11 @@ class TopicConsumer:
                 await asyncio.sleep(pause_s)
                 self._adopt(await self._cluster.layouts.get(self.topic, create=False))
 
-    async def pause_subscription(self, duration_ms: int) -> None:
-        """Pauses the subscription, unless it is already paused for longer. Raises MagnetarError."""
+    async def pause_subscription(self, until: float) -> None:
+        """Pauses the subscription at least until this time of the event loop. Raises MagnetarError."""
+        duration_ms = math.ceil(1000 * (until - asyncio.get_running_loop().time()))
+        if duration_ms <= 0:
+            return
         request = controls_pb2.PauseSubscriptionRequest(
             topic=self.topic, subscription=self.core.subscription, duration_ms=duration_ms, only_extends=True
         )

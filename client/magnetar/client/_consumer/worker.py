@@ -149,6 +149,15 @@ class Workload[MessageT]:
         """Removes and returns the waiting messages of the wanted slots."""
         return [message for slot in self._slots if is_wanted(slot) for message in self.release(slot)]
 
+    def remove(self, is_wanted: Callable[[MessageT], bool]) -> list[MessageT]:
+        """Removes and returns the wanted messages among those that wait. The others keep their order."""
+        removed = []
+        for behind in self._slots.values():
+            for message in [message for message in behind if is_wanted(message)]:
+                behind.remove(message)
+                removed.append(self._no_longer_waiting(message))
+        return removed
+
     def leave_running(self, slot: Hashable) -> list[MessageT]:
         """Records that a message was released and its handler may never finish, and unblocks the message's slot.
 

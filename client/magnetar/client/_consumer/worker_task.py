@@ -9,7 +9,7 @@ because a task costs several times as much as the rest of a job.
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Set
 from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, suppress
 from contextvars import copy_context
@@ -164,6 +164,7 @@ class WorkerTask:
             )
             if self._core.lifetime.is_open:
                 self._core.stop_delivery()
+                self._core.expect_exit()
         else:
             self._cancel()
 
@@ -194,6 +195,7 @@ class WorkerTask:
         self._core.behind.append(self._waiting_behind)
         self._core.all_behind.append(self._waiting_in_topic)
         self._core.on_overdue.append(self._cancel_overdue)
+        self._core.on_skipped.append(self._cancel_skipped)
         try:
             try:
                 await self._take_until_stopped()
@@ -208,6 +210,7 @@ class WorkerTask:
             await self._let_threads_end()
         finally:
             self._core.on_overdue.remove(self._cancel_overdue)
+            self._core.on_skipped.remove(self._cancel_skipped)
             self._cancel()
             await self._let_end(CANCEL_S)
             self._give_up()
@@ -529,6 +532,9 @@ class WorkerTask:
             if job.slot is LEFT_RUNNING and iscoroutine(result):
                 result.close()
                 raise TimeoutError("the ack timeout expired before the handler's coroutine started")
+            if iscoroutine(result) and job.message.skipped:
+                result.close()
+                result = None
             job.adopt_span()
             await self._follow_result(job, await result if isawaitable(result) else result)
         except BaseException as error:
@@ -569,7 +575,19 @@ class WorkerTask:
             self._stop_for(error)
             self._release_with_rest(job)
             return
-        message = job.message
+        self._log_failure(job.message, error)
+        self._finish(job, error)
+        with self._lock:
+            self._core.release(self._workload.failed(job.slot))
+        self._begin_unblocked()
+
+    def _log_failure(self, message: Message, error: BaseException) -> None:
+        if message.skipped:
+            log.info(
+                "the handler of a skipped message has ended with %r (topic=`%s` subscription=`%s` message=`%s`)",
+                error, message.topic, self._core.subscription, message.id,
+            )  # fmt: skip
+            return
         source = message.batch.source
         letters = source.letters if isinstance(source, QueueFetcher) else None
         given_up = letters is not None and message.batch.failed_attempts(message.index) + 1 >= letters.after
@@ -578,10 +596,6 @@ class WorkerTask:
             "becomes a dead letter" if given_up else "will be delivered again",
             message.topic, self._core.subscription, message.id, message.redelivery_count, exc_info=error,
         )  # fmt: skip
-        self._finish(job, error)
-        with self._lock:
-            self._core.release(self._workload.failed(job.slot))
-        self._begin_unblocked()
 
     def _finish(self, job: Job, error: BaseException | None = None) -> None:
         self._inbox.drain()  # The handler's own acknowledgements come first, and so do those of earlier messages.
@@ -674,6 +688,29 @@ class WorkerTask:
             if job.is_in_thread or job.work is not None:
                 self._leave_running(job)
             else:
+                self._cancel_one(job)
+
+    def _cancel_skipped(self, source: object, offsets: Set[int]) -> None:
+        """Drops those of the messages that wait behind others, and cancels the async handlers of the rest.
+
+        A thread keeps its place until it returns. So does a handler that has begun to commit its transaction.
+        """
+
+        def is_meant(message: Message) -> bool:
+            return message._batch.source is source and message._batch.offsets[message._index] in offsets
+
+        with self._lock:
+            for message in self._workload.remove(is_meant):
+                message._batch.source.release(message._batch.part(message._index, message._index + 1))
+            jobs = [job for job in self._jobs if not job.is_finished and is_meant(job.message)]
+        self._capacity.set()
+        for job in jobs:
+            batch = job.message._batch
+            is_committing = batch.indices[job.message._index] in (batch.committing or ())
+            # `_follow_thread` closes a returned coroutine whose task has not started.
+            has_task = job.task is not None and job.work is None and (job.has_started or self._is_async)
+            # Reading `skipped` records that the handler knows, in case it suppresses the cancellation.
+            if has_task and not is_committing and job.message.skipped and not job.is_cancelling:
                 self._cancel_one(job)
 
     def _leave_running(self, job: Job) -> None:

@@ -4,6 +4,7 @@ Pure: this module does no I/O.
 """
 
 import math
+import re
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from typing import TypeAlias
@@ -15,12 +16,20 @@ from magnetar.runtime.message_rates import RATE_MAX, RATE_MIN, parse_message_rat
 Duration: TypeAlias = float | timedelta | str
 """A number of seconds, a timedelta, or a text such as "90s", "36h" or "8 days"."""
 
+_NUMBER = re.compile(r"\s*\d{1,20}(\.\d{1,20})?\s*", re.ASCII)
+
 
 def seconds_of(duration: object) -> float | None:
-    """Returns the seconds in a `Duration`, or None if the value is not one. Raises InvalidArgument for "6M"."""
+    """Returns the seconds in a `Duration`, or None if the value is not one.
+
+    Raises:
+        InvalidArgument: The unit of a text is missing or ambiguous, as in "6" or "6M".
+    """
     if isinstance(duration, timedelta):
         return duration.total_seconds()
     if isinstance(duration, str):
+        if _NUMBER.fullmatch(duration) and float(duration):
+            raise InvalidArgument(f"a duration as a text needs a unit, such as '30s' or '2h' (duration=`{duration}`)")
         try:
             return parse_seconds(duration)
         except ValueError as error:
@@ -34,6 +43,26 @@ def pause_ms_of(duration: object) -> int:
     if seconds is None or not 0 < seconds < 1e15:
         raise InvalidArgument(f"a pause must have a positive duration, such as 30 or '10m' (duration=`{duration}`)")
     return math.ceil(1000 * seconds)
+
+
+def wait_seconds_of(wait: object, now: Callable[[], float]) -> float | None:
+    """Like `seconds_of`, but also accepts the value of HTTP's `Retry-After` header: seconds, or a date.
+
+    `now` returns the seconds since 1970.
+    """
+    if not isinstance(wait, str):
+        return seconds_of(wait)
+    if _NUMBER.fullmatch(wait):
+        return float(wait)
+    if (seconds := seconds_of(wait)) is not None:
+        return seconds
+    from email.utils import parsedate_to_datetime  # The package is slow to import.
+
+    try:
+        time = parsedate_to_datetime(wait)
+    except ValueError, OverflowError:
+        return None
+    return max(0.0, time.replace(tzinfo=time.tzinfo or UTC).timestamp() - now())
 
 
 def message_rate_of(rate: object) -> float:

@@ -90,7 +90,7 @@ class AckTimeoutFetcher(QueueFetcher):
             # The message was already nacked on timeout, and the application now gives up on it. Report it as held, so
             # that its dead-letter copy is stored and the message is then acknowledged.
             del self._late[batch.offsets[index]]
-            return nothing_to_do(), True
+            return nothing_to_do(), batch.offsets[index] not in self._skipped
         return super().set_aside_one(batch, index, delay_s)
 
     def _is_late(self, batch: MessageBatch, index: int) -> bool:
@@ -162,8 +162,9 @@ class AckTimeoutFetcher(QueueFetcher):
     def _release_late(self, batch: MessageBatch, index: int) -> None:
         offset = batch.offsets[index]
         log.warning(
-            "a message was not acknowledged in time, and will be delivered again (topic=`%s` subscription=`%s` "
+            "a message was not acknowledged in time, and %s (topic=`%s` subscription=`%s` "
             "message=`%s:%s` redelivery_count=`%d`)",
+            "it was skipped" if offset in self._skipped else "will be delivered again",
             self.topic, self._core.subscription, self.shard_id, offset, batch.redelivery_count(index),
         )  # fmt: skip
         self.nack(batch, index, reason="it was not acknowledged in time")

@@ -16,13 +16,13 @@ Pure: this module does no I/O.
 """
 
 from bisect import bisect_left
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from types import MappingProxyType
 
 from magnetar.client._core.acks import RANGES_PER_GROUP_MAX, OffsetRange, merged
 from magnetar.client._core.completion import Completion
-from magnetar.client._core.text_forms import Duration, seconds_of
+from magnetar.client._core.text_forms import Duration, seconds_of, wait_seconds_of
 from magnetar.client.errors import InvalidArgument
 
 DELAY_S_MAX = 86_400.0
@@ -56,9 +56,9 @@ class Backoff:
         return min(self.last, self.first * 2.0**doublings)
 
 
-def delay_in_s(delay: Duration) -> float:
-    """Converts a delay to seconds. Raises InvalidArgument if it is out of range."""
-    seconds = seconds_of(delay)
+def delay_in_s(delay: Duration, now: Callable[[], float]) -> float:
+    """Converts a delay to seconds. Raises InvalidArgument if it is out of range. See `wait_seconds_of`."""
+    seconds = wait_seconds_of(delay, now)
     if seconds is None or not 0.0 <= seconds <= DELAY_S_MAX:
         raise InvalidArgument(f"a delay must be 0 to {DELAY_S_MAX:.0f} seconds, or a timedelta (delay=`{delay}`)")
     return float(seconds)

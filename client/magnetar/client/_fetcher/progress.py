@@ -508,6 +508,10 @@ class QueueHoldings(SubscriptionProgress):
         """
         return [] if self._is_late else self._holds.ranges(self.acks.unconfirmed_ranges())
 
+    def unfinished(self) -> list[OffsetRange]:
+        """Returns the ranges of the messages that have arrived and are neither acknowledged nor nacked."""
+        return self._holds.ranges()
+
     # --- the application ---
 
     def seek(self, seek: Seek) -> Void:

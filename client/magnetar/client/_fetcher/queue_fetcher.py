@@ -4,6 +4,7 @@ from bisect import bisect_left
 from collections.abc import Iterable, Mapping, Sequence, Set
 from contextlib import suppress
 from functools import partial
+from itertools import islice
 
 from magnetar.client._core.acks import RANGES_PER_GROUP_MAX, AdaptiveBudget, CreditBudget, OffsetRange, ranges_of
 from magnetar.client._core.completion import Both, Completion
@@ -26,6 +27,9 @@ from magnetar.client.errors import InvalidArgument, MagnetarError
 from magnetar.client.message import MessageBatch
 from magnetar.v1 import broker_pb2
 
+SKIPPED_MAX = 2 * HELD_MESSAGES_MAX
+"""How many of the latest skipped messages a fetcher remembers. Threads may still ask after their messages are gone."""
+
 _UNCONTROLLED = broker_pb2.DeliveryMode()
 
 
@@ -37,6 +41,7 @@ class QueueFetcher(SubscriptionFetcher):
 
     Attributes:
         is_passed_over: Whether messages were released before the application received them, and none has arrived since.
+        resumed_at: The event loop time at which the broker last reported the end of a pause.
     """
 
     _progress: QueueHoldings
@@ -68,6 +73,16 @@ class QueueFetcher(SubscriptionFetcher):
         self._mode = _UNCONTROLLED
         self._unused = 0
         """The number of released messages that the broker should not count towards the subscription's rate."""
+        self._skipped: dict[int, bool] = {}
+        """See `MessageBatch.skipped`."""
+        self._skip_replies: list[tuple[str, list[OffsetRange]]] = []
+        """The answers to send, each with its field of `SkipReply`."""
+        self._has_reported_leaving = False
+        self.resumed_at = 0.0
+
+    @property
+    def is_paused(self) -> bool:
+        return self._mode.is_paused
 
     @property
     def is_limited(self) -> bool:
@@ -120,7 +135,7 @@ class QueueFetcher(SubscriptionFetcher):
         self.is_passed_over = True
         # The tokens of messages from before a stall would add to those that have accumulated since.
         if self._mode.is_limited and not (self._core.demand and self._core.demand.is_stalled):
-            self._unused += len(batch)
+            self._unused += len(batch) - len(self._skipped.keys() & batch.offsets if self._skipped else ())
         self._return(batch, 0.0, counted=False)
 
     def release_buffered(self) -> None:
@@ -147,8 +162,9 @@ class QueueFetcher(SubscriptionFetcher):
         return batch.hold.has(batch.indices[index], batch.redelivery_count(index))
 
     def is_returned(self, batch: MessageBatch, index: int) -> bool:
-        """Returns whether the application has given back this delivery, and no seek has made it void."""
-        return batch.generation == self.generation and batch.indices[index] in (batch.returned or ())
+        """Returns whether the application has given back this delivery, and no seek or skip has made it void."""
+        is_current = batch.generation == self.generation and batch.offsets[index] not in self._skipped
+        return is_current and batch.indices[index] in (batch.returned or ())
 
     def pause_all(self, messages: Iterable[tuple[MessageBatch, int]]) -> None:
         """Stops the ack timeouts of these messages, if they have any."""
@@ -158,7 +174,8 @@ class QueueFetcher(SubscriptionFetcher):
 
     def set_aside(self, batch: MessageBatch, delay_s: float, *, counted: bool) -> tuple[Completion, list[int]]:
         offsets = self._progress.release_batch(batch)
-        return self._return_of(batch, offsets, delay_s, counted=counted), offsets
+        returned = self._return_of(batch, offsets, delay_s, counted=counted)
+        return returned, [offset for offset in offsets if offset not in self._skipped] if self._skipped else offsets
 
     def set_aside_one(self, batch: MessageBatch, index: int, delay_s: float) -> tuple[Completion, bool]:
         if not self._progress.release(batch, index):
@@ -167,7 +184,7 @@ class QueueFetcher(SubscriptionFetcher):
         offsets = [batch.offsets[index]]
         group = self._return_released(offsets, slots, delay_s, counted=True)
         self._mark_keyless(group, batch, offsets)
-        return group, True
+        return group, offsets[0] not in self._skipped  # A skipped message does not become a dead letter.
 
     def acknowledge_aside(self, batch: MessageBatch, index: int) -> Completion:
         if batch.generation != self.generation:
@@ -240,12 +257,15 @@ class QueueFetcher(SubscriptionFetcher):
         opening.consumer_count = self._consumer_count
         opening.dead_letter_topic = "" if self.letters is None else self.letters.topic
         capacity = add_ranges(opening.held, self._progress.held(), HELD_MESSAGES_MAX)
+        opening.follows_skips = True
+        add_ranges(opening.acknowledging, self._acks.unconfirmed_ranges(), RANGES_PER_GROUP_MAX)
         now_s = self._loop.time()
         for group in self._nacks.name_all():
             given = opening.nacked.add(delay_ms=group.delay_ms(now_s), uncounted=not group.counted)
             add_ranges(given.keyless, group.keyless, capacity)
             capacity = add_ranges(given.ranges, group.ranges, capacity)
-        return len(opening.held) + sum(len(given.ranges) + len(given.keyless) for given in opening.nacked)
+        nacked = sum(len(given.ranges) + len(given.keyless) for given in opening.nacked)
+        return len(opening.held) + len(opening.acknowledging) + nacked
 
     def _fill_credit(self, request: broker_pb2.ConsumeRequest) -> None:
         if self._has_other_budget and self._is_open:
@@ -259,10 +279,26 @@ class QueueFetcher(SubscriptionFetcher):
         if self._unused and not self._finish_id:
             request.credits.add(handle=self._number, unused=self._unused)
             self._unused = 0
+        if self._core.is_leaving and not self._has_reported_leaving and not self._finish_id:
+            request.credits.add(handle=self._number, stop=True, leaving=True)
+            self._has_reported_leaving = True
+        ranges = self._fill_skip_reply(request) if self._skip_replies and not self._finish_id else 0
         # On close, the broker takes back all unacknowledged messages, including those still in flight.
         may_nack = not self._finish_id and not self._nacks_would_overtake
-        ranges = self._fill_nacks(request) if self._nacks and may_nack else 0
+        if self._nacks and may_nack:
+            ranges += self._fill_nacks(request)
         return ranges + super()._fill_more(request)
+
+    def _fill_skip_reply(self, request: broker_pb2.ConsumeRequest) -> int:
+        reply, count = request.skip_replies.add(handle=self._number), 0
+        while self._skip_replies and count < RANGES_PER_GROUP_MAX:
+            state, ranges = self._skip_replies.pop()
+            for start, end in ranges:
+                getattr(reply, state).add(start=start, end=end)
+            count += len(ranges)
+        if self._skip_replies:
+            self.wake()
+        return count
 
     @property
     def _nacks_would_overtake(self) -> bool:
@@ -313,11 +349,34 @@ class QueueFetcher(SubscriptionFetcher):
     def noticed(self, notice: broker_pb2.ConsumerNotice) -> None:
         if notice.acknowledged:
             self._drop_buffered((one.start, one.end) for one in notice.acknowledged)
+        elif notice.skipped:
+            self._follow_skip(_offsets_in((one.start, one.end) for one in notice.skipped))
         elif notice.HasField("consumer_count"):
             self._consumer_count = notice.consumer_count
         elif notice.HasField("mode"):
             self._follow_mode(notice.mode)
         super().noticed(notice)
+
+    def _follow_skip(self, offsets: set[int]) -> None:
+        """Drops the skipped messages that no handler has begun, marks the others, and tells the broker which is which.
+
+        The broker keeps the place of a running message until it is acknowledged or returned.
+        """
+        self._core.run_posted_calls()
+        for batch in self._core.drop_offsets(self, offsets):
+            self.release(batch)
+        new = (offsets & _offsets_in(self._progress.unfinished())).difference(self._skipped)
+        self._skipped.update(dict.fromkeys(new, False))
+        for oldest in list(islice(self._skipped, max(0, len(self._skipped) - SKIPPED_MAX))):
+            del self._skipped[oldest]
+        if new:
+            self._core.skipped(self, new)
+        running = offsets & _offsets_in(self._progress.unfinished())
+        finished = (offsets - running) & _offsets_in(self._acks.unconfirmed_ranges())
+        for state, found in (("running", running), ("finished", finished), ("waiting", offsets - running - finished)):
+            if found:
+                self._skip_replies.append((state, ranges_of(sorted(found))))
+        self.wake()
 
     def _follow_mode(self, mode: broker_pb2.DeliveryMode) -> None:
         """Empties the buffer at a pause, and when limits begin or end. The broker sends this after its deliveries."""
@@ -325,6 +384,8 @@ class QueueFetcher(SubscriptionFetcher):
         if mode.is_paused or limits_change:
             self.release_buffered()
             self._core.release_unstarted(self.topic)
+        if self._mode.is_paused and not mode.is_paused:
+            self.resumed_at = self._loop.time()
         self._mode = mode
         if not limits_change:
             return
@@ -336,11 +397,14 @@ class QueueFetcher(SubscriptionFetcher):
 
     def _drop_buffered(self, ranges: Iterable[OffsetRange]) -> None:
         """Forgets these messages unless the application has received them. The broker is not told."""
-        for batch in self._core.drop_offsets(self, {offset for start, end in ranges for offset in range(start, end)}):
+        for batch in self._core.drop_offsets(self, _offsets_in(ranges)):
             self._progress.release_batch(batch)
 
     def _arrived(self, batch: MessageBatch, delivery: broker_pb2.Delivery) -> None:
         batch.is_key_ordered, batch.returned, batch.committing = self._is_key_ordered, set(), set()
+        batch.skipped = self._skipped
+        for offset in self._skipped.keys() & batch.offsets if self._skipped else ():
+            del self._skipped[offset]  # The shard's former owner failed before it had stored the skip.
         if excused := delivery.excused:
             batch.excused = dict(zip(excused[::2], excused[1::2], strict=False))
         self._buffer(batch, delivery)
@@ -383,13 +447,15 @@ class QueueFetcher(SubscriptionFetcher):
         if void is Void.ALL:
             # Discard the nacks. If they were sent now, they would apply to messages that are delivered after the seek.
             self._end_nacks()
+            self._skipped = {}
         super()._forget(void)
 
     # --- the connection ---
 
     def _open(self, stream: ConsumeStream) -> int:
         number = super()._open(stream)
-        self._named_asked = False
+        self._named_asked = self._has_reported_leaving = False
+        self._skip_replies.clear()  # The broker asks again.
         return number
 
     def _handle_closed(self) -> None:
@@ -411,3 +477,7 @@ class QueueFetcher(SubscriptionFetcher):
     def _is_idle(self) -> bool:
         # Messages that were only buffered are redelivered in any case, so their release need not be confirmed.
         return super()._is_idle() and not any(group.counted or group.delay_s for group in self._nacks.groups())
+
+
+def _offsets_in(ranges: Iterable[OffsetRange]) -> set[int]:
+    return {offset for start, end in ranges for offset in range(start, end)}

@@ -59,6 +59,8 @@ class FetcherCore(Protocol):
     inherits_key_order: bool
     """Whether the application left the key order to the subscription."""
     is_local: bool
+    is_leaving: bool
+    """Whether the consumer is stopping, so that its process may be killed."""
     redelivery: Backoff
     receivers: Receivers
     stop_at_end: bool
@@ -107,6 +109,9 @@ class FetcherCore(Protocol):
     def overdue(self, shard_id: int, offset: int) -> None:
         """Reports that the application did not finish this message in time, and that it was nacked."""
 
+    def skipped(self, fetcher: ShardFetcher, offsets: Set[int]) -> None:
+        """Has workers cancel the handlers of these messages, and release those that they have not started."""
+
     def drop_buffered(self, fetcher: ShardFetcher) -> None:
         """Drops the fetcher's messages that the application has not received."""
 
@@ -131,6 +136,8 @@ class FetcherOwner(Protocol):
 
     consumer_name: str
     letters: DeadLetters | None
+    awaits_pause: bool
+    """Whether the topic is new, and must deliver nothing until the consumer has paused its subscription."""
 
     @property
     def core(self) -> FetcherCore: ...

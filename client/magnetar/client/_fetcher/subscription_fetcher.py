@@ -290,6 +290,9 @@ class SubscriptionFetcher(ShardFetcher):
     def _understands_stop(self) -> bool:
         return True
 
+    def _may_read(self) -> bool:
+        return not self._consumer.awaits_pause
+
     @property
     def _opens_with_credit(self) -> bool:
         """Whether to send credit with the open request.

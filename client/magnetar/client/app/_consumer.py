@@ -1,6 +1,7 @@
 """A queue consumer that is declared in advance, and is open only while a worker runs it."""
 
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import asynccontextmanager, contextmanager
 from typing import Any, Generic
@@ -8,7 +9,12 @@ from typing import Any, Generic
 from magnetar.client import sync
 from magnetar.client._consumer.core import ConsumerCore
 from magnetar.client._core.text_forms import Duration
+from magnetar.client._fetcher.built_messages import BuiltSource, Outcome, built_source, has_built_messages
+from magnetar.client._fetcher.nacks import delay_in_s
+from magnetar.client._fetcher.subscription_fetcher import nothing_to_do
+from magnetar.client._producer.receipts import Acknowledgement
 from magnetar.client.app._connection import Connection
+from magnetar.client.consumer import pause_in_s
 from magnetar.client.errors import ClientClosed, InvalidArgument
 from magnetar.client.message import Message
 from magnetar.client.schema import ValueT_co
@@ -35,19 +41,28 @@ class SharedQueueConsumer(Generic[ValueT_co]):  # noqa: UP046
 
     def nack(self, message: Message[Any], delay: Duration | None = None) -> Future[None]:
         """Has a message redelivered after the delay. See `magnetar.client.QueueConsumer.nack`."""
+        if built := built_source(message):
+            return _recorded(built, Outcome("nack", None if delay is None else delay_in_s(delay, time.time)))
         return self._running().nack(message, delay)
 
     def postpone(self, message: Message[Any], delay: Duration) -> Future[None]:
         """Delays a message without counting a failed attempt. See `magnetar.client.QueueConsumer.postpone`."""
+        if built := built_source(message):
+            return _recorded(built, Outcome("postpone", delay_in_s(delay, time.time)))
         return self._running().postpone(message, delay)
 
     def dead_letter(self, message: Message[Any], reason: str | BaseException = "") -> Future[None]:
         """Moves a message to the dead letter topic. See `magnetar.client.QueueConsumer.dead_letter`."""
+        if built := built_source(message):
+            return _recorded(built, Outcome("dead_letter"))
         return self._running().dead_letter(message, reason)
 
-    def pause_subscription(self, duration: Duration) -> None:
-        """Pauses the subscription for all its consumers. See `magnetar.client.QueueConsumer.pause_subscription`."""
-        self._running().pause_subscription(duration)
+    def pause_subscription(self, duration: Duration) -> Awaitable[None]:
+        """Pauses the subscription. See `magnetar.client.sync.QueueConsumer.pause_subscription`."""
+        if self._queue is None and has_built_messages():
+            pause_in_s(duration)
+            return Acknowledgement(nothing_to_do())
+        return self._running().pause_subscription(duration)
 
     def stop(self) -> None:
         """Stops the `run` call that has this consumer, with all its workers. Does nothing if there is no such call."""
@@ -89,3 +104,10 @@ class SharedQueueConsumer(Generic[ValueT_co]):  # noqa: UP046
         queue = self._new_queue(client)
         async with queue._inner:
             yield queue._core
+
+
+def _recorded(source: BuiltSource, outcome: Outcome) -> Future[None]:
+    source.record(outcome)
+    done = Future[None]()
+    done.set_result(None)
+    return done

@@ -4,6 +4,7 @@ import asyncio
 import signal
 from collections.abc import (
     AsyncIterator,
+    Awaitable,
     Callable,
     Coroutine,
     Iterable,
@@ -24,6 +25,7 @@ from magnetar.client._core.inbox import CLOSED_WINDOW, Call
 from magnetar.client._core.portal import Portal
 from magnetar.client._core.receivers import Receivers
 from magnetar.client._core.text_forms import Duration
+from magnetar.client._fetcher.subscription_fetcher import nothing_to_do
 from magnetar.client._producer.receipts import Acknowledgement
 from magnetar.client.errors import (
     MagnetarError,
@@ -231,9 +233,19 @@ class _Consumer(_Receiver[ConsumerT, ValueT_co]):
             self._bursts.stop()
         self._inbox.post(self._inner.stop)
 
-    def pause_subscription(self, duration: Duration) -> None:
-        """Pauses the subscription for all its consumers. See `magnetar.client.QueueConsumer.pause_subscription`."""
-        self._portal().run(self._inner.pause_subscription(duration))
+    def pause_subscription(self, duration: Duration) -> Awaitable[None]:
+        """Pauses the subscription for all its consumers. See `magnetar.client.QueueConsumer.pause_subscription`.
+
+        The call returns when the pause is stored. An `async def` handler must not block, so there it returns at once.
+
+        Returns:
+            An awaitable with which such a handler can wait for the pause. A failure that nobody awaits is logged.
+        """
+        portal = self._portal()
+        if portal.is_calling:
+            return self._inner._begin_pause(duration)
+        portal.run(self._inner.pause_subscription(duration))
+        return Acknowledgement(nothing_to_do())
 
     def seek(self, position: Position) -> None:
         """Moves the subscription to a position. See `magnetar.client.StreamConsumer.seek`."""

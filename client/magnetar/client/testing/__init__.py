@@ -37,7 +37,7 @@ from magnetar.client.app import SharedClient
 from magnetar.client.client import Client
 from magnetar.client.errors import InvalidArgument, MagnetarError
 from magnetar.client.testing import _waiting
-from magnetar.client.testing._handlers import drain, message
+from magnetar.client.testing._handlers import drain, message, outcome
 from magnetar.runtime.extras import NOT_ON_WINDOWS
 
 __all__ = [
@@ -46,6 +46,7 @@ __all__ = [
     "deliver_scheduled",
     "drain",
     "message",
+    "outcome",
     "standalone",
     "wait_until_empty",
 ]

@@ -1,7 +1,7 @@
 """Implements the functions of `magnetar.client.testing` that call a handler without a worker."""
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Set
 from datetime import UTC, datetime
 from inspect import iscoroutine
 from itertools import count
@@ -12,27 +12,22 @@ from magnetar.client._consumer.returned_work import check_started
 from magnetar.client._consumer.worker_task import Around, Handler, check_worker, enclosed
 from magnetar.client._core.lifetime import checked_timeout
 from magnetar.client._core.names import full_topic
-from magnetar.client._core.real_time import monotonic_clock
+from magnetar.client._core.real_time import monotonic_clock, real_wall_clock_us
+from magnetar.client._fetcher.built_messages import BuiltSource, Outcome, built_source
 from magnetar.client._producer.validation import Key, checked_properties, key_to_bytes
 from magnetar.client._schema.codecs import as_json, values_of
 from magnetar.client._schema.differences import fields_of
 from magnetar.client.app import SharedQueueConsumer
 from magnetar.client.errors import InvalidArgument
-from magnetar.client.message import BatchOfOne, Message, Origin, to_microseconds
+from magnetar.client.message import BatchOfOne, Message, to_microseconds
+from magnetar.client.message_id import MessageId
 from magnetar.client.testing import _waiting
 from magnetar.wire.batch import Columns
 
 _offsets = count()
 
-
-class _NoConsumer(Origin):
-    """The source of a message that a test has built."""
-
-    def error(self) -> InvalidArgument:
-        return InvalidArgument("this message has no consumer to acknowledge it: use testing.drain() for such a test")
-
-    def extend(self, *arguments: object) -> None:  # type: ignore[override]
-        """Does nothing, because the message has no deadline."""
+LEFT_MAX = 10_000
+"""The largest backlog in which `drain` looks for messages that the handler has delayed."""
 
 
 def message[T](
@@ -43,8 +38,11 @@ def message[T](
     event_time: datetime | None = None,
     redelivery_count: int = 0,
     topic: str = "test",
+    skipped: bool = False,
 ) -> Message[T]:
     """Builds a message to pass to a handler. It needs no cluster, and each message has another id.
+
+    The handler can pass it to its consumer's `nack`, `postpone` and `dead_letter`, which `outcome` then reports.
 
     Args:
         value: The message's `value`. Its `payload` is this value if it is bytes, and otherwise its encoding without a
@@ -54,6 +52,7 @@ def message[T](
         event_time: See `Producer.send`.
         redelivery_count: The number of earlier deliveries.
         topic: The topic name.
+        skipped: The value of `Message.skipped`.
 
     Raises:
         InvalidArgument: An argument is invalid.
@@ -67,14 +66,28 @@ def message[T](
         None if event_time is None else [to_microseconds(event_time)],
     )
     batch = BatchOfOne(
-        _NoConsumer(full_topic(topic), 0),
+        BuiltSource(full_topic(topic)),
         columns,
         offset=next(_offsets),
         publish_time_us=to_microseconds(datetime.now(UTC)),
         redeliveries=redelivery_count,
     )
     batch.decode = lambda _: value
+    batch.skipped = {batch.offsets[0]: False} if skipped else None
     return Message(batch, 0, payload)
+
+
+def outcome(message: Message[Any]) -> Outcome | None:
+    """Returns what a handler has done with a built message, such as `("postpone", 60.0)` or `("dead_letter", None)`.
+
+    The result is None if the handler has not given the message back.
+
+    Raises:
+        InvalidArgument: The message is not from `testing.message`.
+    """
+    if (source := built_source(message)) is None:
+        raise InvalidArgument("outcome() takes a message from testing.message()")
+    return source.outcome
 
 
 def _payload_of(value: Any) -> bytes:
@@ -100,7 +113,8 @@ def drain[T](
         consumer: A shared queue consumer, or an open blocking queue consumer.
         handle: The handler. A message is acknowledged when it returns.
         around: See `SharedClient.run`.
-        timeout: The maximum duration in seconds. The call also waits for messages that the handler has postponed.
+        timeout: The maximum duration in seconds. The call waits for a message that the handler has postponed or nacked
+            only if it is due within that time. It also returns if the handler pauses the subscription for longer.
 
     Returns:
         The number of times that the handler was called.
@@ -128,15 +142,20 @@ def _drain(queue: sync.QueueConsumer[Any], handle: Handler, timeout_s: float) ->
     now, portal = monotonic_clock(), queue._portal()
     deadline, calls = now() + timeout_s, 0
     before: object = None
+    returned: set[MessageId] = set()
     while True:
         problem = "messages keep arriving"
         if received := queue.receive_batch(1, _waiting.POLL_S):
             _handle(queue, handle, received[0])
             calls, before = calls + 1, None
+            if (batch := received[0]._batch).indices[received[0]._index] in (batch.returned or ()):
+                returned.add(received[0].id)
+            if portal.run(_is_paused_for(queue, deadline - now())):
+                return calls
         elif queue._core.stopped.is_set():
             return calls
         else:
-            problem, ends = portal.run(_check(queue))
+            problem, ends = portal.run(_check(queue, returned, deadline - now()))
             if not problem and ends == before:
                 return calls
             before = None if problem else ends
@@ -157,10 +176,27 @@ def _handle(queue: sync.QueueConsumer[Any], handle: Handler, message: Message[An
     queue._portal().post(lambda: message._finish(None))
 
 
-async def _check(queue: sync.QueueConsumer[Any]) -> tuple[str, object]:
+async def _is_paused_for(queue: sync.QueueConsumer[Any], seconds: float) -> bool:
+    """Returns whether the handler has paused the subscription for longer than this."""
+    return queue._core.pauses.until > asyncio.get_running_loop().time() + max(0.0, seconds)
+
+
+async def _check(queue: sync.QueueConsumer[Any], returned: Set[MessageId], left_s: float) -> tuple[str, object]:
     """Returns why the subscription of any of the consumer's topics is not empty, or "", and the end offsets."""
     await queue._core.acks_ended()
-    checks = [
-        await _waiting.check(queue._client.admin, one.topic, queue.subscription, False) for one in queue._core.by_topic
-    ]
-    return next((problem for problem, _ in checks if problem), ""), [ends for _, ends in checks]
+    all_ends: list[object] = []
+    for one in queue._core.by_topic:
+        problem, ends = await _waiting.check(queue._client.admin, one.topic, queue.subscription, False)
+        if problem and not (returned and await _has_only_late(queue, one.topic, returned, left_s)):
+            return problem, None
+        all_ends.append(ends)
+    return "", all_ends
+
+
+async def _has_only_late(queue: sync.QueueConsumer[Any], topic: str, returned: Set[MessageId], left_s: float) -> bool:
+    """Returns whether each message is delayed by the handler beyond `left_s`, or waits behind one with its key."""
+    left = await queue._client.admin.subscriptions.peek(topic, queue.subscription, count=LEFT_MAX)
+    end = real_wall_clock_us() / 1e6 + left_s
+    late = {one.message.id for one in left if one.due and one.due.timestamp() > end} & returned
+    keys = {one.message.key for one in left if one.message.id in late and queue._core.key_ordered} - {None}
+    return 0 < len(left) < LEFT_MAX and all(one.message.id in late or one.message.key in keys for one in left)

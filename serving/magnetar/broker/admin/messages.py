@@ -4,7 +4,8 @@ A request is divided among the topic's shards, and each part is handled by the o
 """
 
 import asyncio
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from copy import copy
 from functools import partial
 
@@ -30,6 +31,7 @@ from magnetar.node.declarations import Changes, rpc
 from magnetar.node.rpc import Context, RpcError, invalid_argument, unavailable
 from magnetar.rpc.offset_ranges import SCOPE_RANGES_MAX, scope_text
 from magnetar.runtime.bounded import bounded_map
+from magnetar.shard.dispatch.skipped import SkipOutcome
 from magnetar.shard.scheduling.scheduled_batch import due_time_in
 from magnetar.shard.scheduling.scheduler_task import SchedulerTask
 from magnetar.shard.scheduling.senders import was_sent_by
@@ -41,6 +43,9 @@ from magnetar.wire.names import LINK, SCHEDULE_SUFFIX, retains_messages
 from magnetar.wire.selection import to_mask
 
 SKIPPED_RANGES_AT_ONCE = 500
+ANSWER_S = 1.0
+"""How long a skip waits for consumers to say whether their messages are running. Without an answer, they are."""
+
 PEEKED_MAX = 1_000
 PEEKED_BYTES_MAX = 4 << 20
 """Total size of batches after which a response ends. The last batch may exceed the limit."""
@@ -133,17 +138,18 @@ class MessageAdmin:
             request = await self._with_local_id(topic, request)
         record = await self._record(topic, name)
         if await self._was_never_scheduled(topic, request):
-            return pb.SkipMessagesResponse()
+            return pb.SkipMessagesResponse(states=pb.SkippedStates(finished=1))
         parts = await self._parts(topic, name, request)
         if not context.allows(Rule.CONSUME, Resource(topic, name)):
             batch = await self._waiting_batch(topic, name, request)
             if not batch:
-                return pb.SkipMessagesResponse()
+                return pb.SkipMessagesResponse(states=pb.SkippedStates(finished=1))
             if name != SCHEDULE_SUBSCRIPTION or not was_sent_by(batch, context.caller.principal):
                 context.check(Rule.CONSUME, Resource(topic, name))
         responses = await bounded_map(self._skip_in, parts)
-        response = pb.SkipMessagesResponse(messages=sum(skipped.messages for skipped in responses))
-        response.ranges.extend(found for skipped in responses for found in skipped.ranges)
+        response = _total(responses)
+        if request.HasField("offset") and response.HasField("states") and not response.states.ListFields():
+            response.states.finished = 1
         is_listed = request.is_listed or not request.HasField("offset")
         if is_listed and response.messages and not request.dry_run and (only := scope_text(response.ranges)):
             await self._topics.subscriptions.note_move(record, only, is_seek=False)
@@ -181,7 +187,9 @@ class MessageAdmin:
         if name == SCHEDULE_SUBSCRIPTION and not part.dry_run:
             await self._mark_keys(shard, part)
             await self._cancel_moved_copies(shard, part)
-        response = await _skip(shard, name, part, for_undo=SAFE_DEFAULTS in self._features)
+        outcome = SkipOutcome()
+        response = await _skip(shard, name, part, outcome, for_undo=SAFE_DEFAULTS in self._features)
+        await _add_states(response, outcome)
         if response.messages and not part.dry_run and SchedulerTask in shard.work:
             await self._geo().subscriptions.share_cancellation(shard)
         return response
@@ -198,7 +206,7 @@ class MessageAdmin:
         is_single = [one.end_offset - one.first_offset for one in part.ranges] == [1]
         if is_single and scheduler is not None and role is not None and role.is_failover:
             for offset in await scheduler.moved_copies(part.ranges[0].first_offset):
-                await _skip(shard, SCHEDULE_SUBSCRIPTION, pb.SkipMessagesRequest(offset=offset))
+                await _skip(shard, SCHEDULE_SUBSCRIPTION, pb.SkipMessagesRequest(offset=offset), SkipOutcome())
 
     async def _was_never_scheduled(self, topic: str, request: pb.SkipMessagesRequest) -> bool:
         """Returns whether the request tries to cancel a scheduled message that was published directly to its topic.
@@ -303,6 +311,16 @@ class MessageAdmin:
         return record
 
 
+def _total(responses: Sequence[pb.SkipMessagesResponse]) -> pb.SkipMessagesResponse:
+    total = pb.SkipMessagesResponse(messages=sum(one.messages for one in responses))
+    total.ranges.extend(found for one in responses for found in one.ranges)
+    if all(one.HasField("states") for one in responses):
+        total.states.waiting = sum(one.states.waiting for one in responses)
+        total.states.running = sum(one.states.running for one in responses)
+        total.states.finished = sum(one.states.finished for one in responses)
+    return total
+
+
 def _check_shards(topic: str, wanted: Iterable[int], shards: Iterable[int]) -> None:
     for shard_id in wanted:
         if shard_id not in shards:
@@ -383,7 +401,7 @@ async def find_unacknowledged(
 
 
 async def _skip(
-    shard: ServedShard, name: str, request: pb.SkipMessagesRequest, *, for_undo: bool = False
+    shard: ServedShard, name: str, request: pb.SkipMessagesRequest, outcome: SkipOutcome, *, for_undo: bool = False
 ) -> pb.SkipMessagesResponse:
     if _needs_end(request, shard.log.end_offset):
         await shard.check_end()
@@ -397,13 +415,16 @@ async def _skip(
         ranges = _unacknowledged_parts(cursor, ranges)
     start, end = shard.log.start_offset, shard.log.end_offset
     response = pb.SkipMessagesResponse()
+    if (subscription := shard.subscriptions.get(name)) is not None:
+        for first, last in ranges:  # Messages below the ack floor can be running if they were skipped earlier.
+            subscription.find_running(first, last if request.dry_run else min(last, cursor.floor), outcome)
     if name != SCHEDULE_SUBSCRIPTION and not cursor.outgoing.offsets and not request.dry_run:
         # Concurrent acknowledgements share their writes.
         parts = [(max(first, cursor.floor, start), min(last, end)) for first, last in ranges]
         parts = [(first, last) for first, last in parts if first < last]
         for first, last in _unacknowledged_parts(cursor, parts):
             response.ranges.add(shard_id=shard.shard_id, first_offset=first, end_offset=last)
-        skip = partial(shard.skip, name, for_undo=for_undo)
+        skip = partial(shard.skip, name, for_undo=for_undo, outcome=outcome)
         response.messages = sum(await bounded_map(lambda part: skip(*part), parts, SKIPPED_RANGES_AT_ONCE))
         return response
     for first, last in ranges:
@@ -417,6 +438,16 @@ async def _skip(
             response.ranges.add(shard_id=shard.shard_id, first_offset=part[0], end_offset=part[1])
             first = part[1]
     return response
+
+
+async def _add_states(response: pb.SkipMessagesResponse, outcome: SkipOutcome) -> None:
+    if outcome.unanswered:
+        answered = asyncio.Event()
+        outcome.on_answered = answered.set
+        with suppress(TimeoutError):
+            await asyncio.wait_for(answered.wait(), ANSWER_S)
+    response.states.waiting = outcome.waiting(response.messages)
+    response.states.running, response.states.finished = len(outcome.running), outcome.finished
 
 
 def _unacknowledged_parts(cursor: Cursor, ranges: Iterable[tuple[int, int]]) -> list[tuple[int, int]]:

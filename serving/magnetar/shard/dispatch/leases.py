@@ -48,6 +48,8 @@ class LeaseAction(Enum):
 
 _COUNTING = (LeaseAction.COUNT, LeaseAction.EXTEND, LeaseAction.NACK, LeaseAction.RETURN)
 _ENDING = (LeaseAction.NACK, LeaseAction.RELEASE, LeaseAction.RETURN)
+FINAL_ACTIONS = (*_ENDING, LeaseAction.ACK)
+"""The actions after which no worker has the message."""
 _ONLY_UNCOUNTED = (LeaseAction.RENEW, LeaseAction.COUNT, LeaseAction.RELEASE)
 
 

@@ -4,7 +4,10 @@ import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from itertools import islice, takewhile
 from typing import NamedTuple
+
+from pyroaring import BitMap64
 
 from magnetar.managed_log.cursors.cursor import CursorNotFound, joined
 from magnetar.managed_log.cursors.redeliveries import DELAY_MAX_US
@@ -16,11 +19,13 @@ from magnetar.metadata.model.records import (
 )
 from magnetar.node.rpc import RpcError, invalid_argument, unavailable
 from magnetar.shard.dispatch.dispatcher import Deliver, Notice
+from magnetar.shard.dispatch.flow import CONSUMER_UNACKED_MAX
 from magnetar.shard.dispatch.key_ordered import KeyOrderedDispatch
-from magnetar.shard.dispatch.leases import LeaseAction, LeaseRequest, was_delivered
+from magnetar.shard.dispatch.leases import FINAL_ACTIONS, LeaseAction, LeaseRequest, was_delivered
 from magnetar.shard.dispatch.offset_set import indices
 from magnetar.shard.dispatch.queue import QueueDispatch
 from magnetar.shard.dispatch.redelivery import NackedMessages, RedeliveryQueue, ReturnCause
+from magnetar.shard.dispatch.skipped import JobState, SkipOutcome, SkippedJobs
 from magnetar.shard.dispatch.slot_assignment import CONSUMERS_MAX
 from magnetar.shard.subscriptions.consumer_count import UNKNOWN, ConsumerCount
 from magnetar.shard.subscriptions.holds import queue_conflict
@@ -31,12 +36,16 @@ from magnetar.shard.subscriptions.subscription import (
     Range,
     Subscription,
     consumer_busy,
+    ranges_around,
 )
 from magnetar.wire.batch import DELIVER_AT, with_extension_among
 from magnetar.wire.pulsar.extension import deliver_at_us
 
 DISCONNECTED_HOLD_S = 1.0
 """How long a queue reserves a disconnected consumer's messages, so that the consumer can reconnect and continue."""
+
+SKIPPED_LEASES_MAX = CONSUMER_UNACKED_MAX // 2
+"""How many skipped messages of gateways keep their places. More could keep a gateway from getting other messages."""
 
 
 class LostConsumer(NamedTuple):
@@ -68,6 +77,13 @@ class QueueSubscription(Subscription):
         grace_ends_at: float = 0.0,
         on_returned: Callable[[ReturnCause, int], None] = lambda cause, messages: None,
     ) -> None:
+        self._jobs = SkippedJobs()
+        self._skip_listeners: dict[int, Callable[[Sequence[Range]], None]] = {}
+        """The consumers that answer notices of skipped messages, including those that may reconnect."""
+        self._leaving: set[int] = set()
+        """The consumers whose processes were asked to end."""
+        self._lease_timers: dict[int, asyncio.TimerHandle] = {}
+        """For each skipped message that was leased, the timer that frees its place when the lease would have ended."""
         super().__init__(shard_log, name, subscription_id, grace_ends_at)
         self._lost: dict[str, LostConsumer] = {}
         """Consumers whose connection broke, by name."""
@@ -97,7 +113,7 @@ class QueueSubscription(Subscription):
             core = KeyOrderedDispatch(self._cursor, shard.first_slot, shard.last_slot)
         else:
             core = QueueDispatch(self._cursor)
-        core.on_acked_elsewhere = self._acked_elsewhere
+        core.on_acked_elsewhere, core.skipped_pending = self._acked_elsewhere, self._jobs
         if replaced is not None:
             core.cursor_epoch = replaced.cursor_epoch + 1
             core.bar(replaced.barred)
@@ -129,10 +145,12 @@ class QueueSubscription(Subscription):
             self._core.attach(consumer, held)
         else:
             former.timer.cancel()
+            self._end_jobs(consumer, self._jobs.of(consumer) - self._jobs.among(consumer, held), JobState.WAITING)
             self._core.rejoin(consumer, held)
         if port.takes_leases:
             self._core.limit_slots(consumer, 1)
         for given in nacked:
+            self._end_jobs(consumer, self._jobs.among(consumer, given.ranges), JobState.WAITING)
             delay_us = min(given.delay_us, DELAY_MAX_US)
             self._returned.add(self._core, consumer, replace(given, delay_us=delay_us))
         self._returned.end_delays()
@@ -164,7 +182,9 @@ class QueueSubscription(Subscription):
     def _review_grace(self) -> None:
         # Nothing is delivered during the period, so all pending messages are ones that consumers have reported.
         end = self.former_end
-        if self.in_grace_period and end is not None and self._cursor.backlog(end) <= self._core.unacked:
+        if not self.in_grace_period or end is None or self.mode.is_limited:
+            return  # Under a limit, a missing consumer may have the place of a skipped message.
+        if self._cursor.backlog(end) <= self._core.unacked - len(self._jobs):
             self._grace.end()
 
     def _admit(self, key_ordered: bool) -> None:
@@ -204,14 +224,25 @@ class QueueSubscription(Subscription):
 
     def _remove(self, consumer: int, taken: Sequence[Range] | None) -> None:
         """Removes a queue consumer and releases its messages. `taken` has the same meaning as in `detach`."""
+        self._end_jobs(consumer, self._jobs.of(consumer), JobState.RUNNING)
+        self._skip_listeners.pop(consumer, None)
+        is_leaving = consumer in self._leaving
+        self._leaving.discard(consumer)
         with suppress(CursorNotFound, LogReleased):
-            if taken is None:
+            if taken is None and is_leaving:
+                excused = NackedMessages([(0, self._log.end_offset)], excused=1)
+                self._returned.add(self._core, consumer, excused, ReturnCause.CLOSE)
+            elif taken is None:
                 self._returned.add_lost(self._core, consumer)
             else:
                 self._returned.add(self._core, consumer, NackedMessages(taken), ReturnCause.CLOSE)
         self._core.detach(consumer)
         self._returned.end_delays()
         self._announce_count()
+
+    def expect_exit(self, port: ConsumerPort) -> None:
+        """Notes that the consumer may be killed, so that its messages are not blamed if its connection breaks."""
+        self._leaving.add(self._ids[port])
 
     def _give_up(self, name: str) -> None:
         """Removes a disconnected consumer that has not reconnected."""
@@ -227,6 +258,11 @@ class QueueSubscription(Subscription):
     def close(self, refused: RpcError) -> None:
         self._returned.stop()
         self._adaptable.clear()
+        for consumer in self._core.consumers:
+            self._core.acked(consumer, _ranges_of(self._jobs.of(consumer)))
+        self._forget_jobs()
+        self._skip_listeners.clear()
+        self._leaving.clear()
         self._count.forget_all()
         lost, self._lost = self._lost, {}
         for one in lost.values():
@@ -267,6 +303,8 @@ class QueueSubscription(Subscription):
             # Ignore the nack. The seek redelivers these messages, and their redelivery may already be in flight.
             given = NackedMessages(())
         consumer = self._ids[port]
+        if self._jobs:
+            self._end_jobs(consumer, self._jobs.among(consumer, given.ranges), JobState.WAITING)
         with self._translating_log_errors():
             durable = self._returned.add(self._core, consumer, given)
         self._returned.end_delays()
@@ -284,6 +322,8 @@ class QueueSubscription(Subscription):
         """
         if self.is_sought:
             return list(range(len(request.leases)))
+        if self._lease_timers and request.action in FINAL_ACTIONS:
+            self._end_leased_jobs([offset for offset, _ in request.leases])
         if request.action is LeaseAction.ACK:
             cursor, end = self._cursor, self._log.stable_offset
             offsets = (offset for offset, _ in request.leases if offset < end)
@@ -299,8 +339,11 @@ class QueueSubscription(Subscription):
         return [index for index, (offset, lease_id) in enumerate(request.leases) if changed.get(offset) != lease_id]
 
     def _acked_elsewhere(self, consumer: int, pieces: Sequence[tuple[int, int]]) -> None:
+        offsets = BitMap64([start + at for start, bits in pieces for at in indices(bits)])
+        if self._jobs:  # A transaction has committed, or the messages were deleted.
+            self._jobs.end(consumer, offsets, JobState.FINISHED)
         if (port := self._ports.get(consumer)) is not None:
-            port.acked_elsewhere(joined((start + at, start + at + 1) for start, bits in pieces for at in indices(bits)))
+            port.acked_elsewhere(_ranges_of(offsets))
 
     def _why_conflicting(self, tag: bytes, ranges: Sequence[Range]) -> str:
         return queue_conflict(self._cursor, tag, ranges)
@@ -309,11 +352,123 @@ class QueueSubscription(Subscription):
         consumer = self._ids.get(port)
         if consumer is not None:
             self._core.refund(consumer, *port.drop_deliveries())
+            self._end_jobs(consumer, self._jobs.of(consumer), JobState.RUNNING)
             self._core.nack(consumer, 0, self._log.end_offset)
             self._task.wake()
 
     def _spared_below(self, offset: int) -> Iterable[int]:
         return self._core.pending_below(offset) | self._cursor.returned.leased(self._log.time_us())
+
+    # --- skipped jobs (see `dispatch/skipped.py`) ---
+
+    def follow_skips(
+        self,
+        port: ConsumerPort,
+        listener: Callable[[Sequence[Range]], None],
+        held: Sequence[Range] = (),
+        acknowledging: Sequence[Range] = (),
+    ) -> None:
+        """Lets a consumer keep the places of its skipped messages. Call this right after `attach`.
+
+        Args:
+            listener: Tells the consumer of skipped messages. It must answer with `answer_skip`.
+            held: As for `attach`. The consumer is told of those that were skipped while it was away.
+            acknowledging: The messages in `held` that the consumer has acknowledged itself.
+        """
+        consumer = self._ids[port]
+        self._skip_listeners[consumer] = listener
+        offsets = _offsets_of(self._checked_held(held)) - _offsets_of(self._checked_held(acknowledging))
+        skipped = (offsets & self._cursor.acked) | _within(offsets, 0, self._cursor.floor)
+        if skipped and not self.is_sought:
+            new = skipped - self._jobs.all()
+            self._jobs.add(consumer, new)
+            self._core.hold_skipped(consumer, _ranges_of(new))
+            listener(_ranges_of(skipped))
+
+    def find_running(self, first: int, end: int, outcome: SkipOutcome) -> None:
+        if first >= end:
+            return
+        super().find_running(first, end, outcome)
+        for port, consumer in self._ids.items():
+            if port.takes_leases:  # A gateway's messages are only offers until it leases them.
+                outcome.running -= self._core.pending_among(consumer, [(first, end)]) - self._jobs.of(consumer)
+        outcome.repeated += self._jobs.all().range_cardinality(first, end)
+        leased = self._cursor.returned.leased(self._log.time_us())
+        outcome.running |= _within(leased, first, end)
+
+    def note_skip(self, first: int, end: int, outcome: SkipOutcome, *, for_undo: bool) -> None:
+        if self.is_sought:
+            return  # The skip has no effect.
+        super().note_skip(first, end, outcome, for_undo=for_undo)
+        for consumer, listener in self._skip_listeners.items():
+            if offsets := self._core.pending_among(consumer, [(first, end)]) - self._jobs.of(consumer):
+                is_connected = consumer in self._ports
+                self._jobs.add(consumer, offsets, outcome if is_connected else None)
+                if is_connected:
+                    listener(_ranges_of(offsets))
+        if self.mode.is_limited or self._keeps_order:
+            self._keep_leased_jobs(first, end)
+
+    def _keep_leased_jobs(self, first: int, end: int) -> None:
+        """Keeps the places of leased messages, whose leases the skip removes, by making them pending at a gateway."""
+        gateway = next((consumer for port, consumer in self._ids.items() if port.takes_leases), None)
+        if gateway is None:
+            return
+        now_us, returned = self._log.time_us(), self._cursor.returned
+        leased = BitMap64(
+            islice(_within(returned.leased(now_us), first, end), SKIPPED_LEASES_MAX - len(self._lease_timers))
+        )
+        self._jobs.add(gateway, leased)
+        self._core.hold_skipped(gateway, _ranges_of(leased))
+        call_later = asyncio.get_running_loop().call_later
+        for offset in leased:
+            self._lease_timers[offset] = call_later(
+                (returned.due_us(offset) - now_us) / 1e6, self._end_leased_jobs, [offset]
+            )
+
+    def _end_leased_jobs(self, offsets: Iterable[int]) -> None:
+        ended = BitMap64([offset for offset in offsets if offset in self._lease_timers])
+        for offset in ended:
+            self._lease_timers.pop(offset).cancel()
+        for port, consumer in self._ids.items():
+            if port.takes_leases:
+                self._end_jobs(consumer, self._jobs.of(consumer) & ended, JobState.FINISHED)
+
+    def answer_skip(self, port: ConsumerPort, ranges: Sequence[Range], state: JobState) -> None:
+        consumer = self._ids[port]
+        if state is JobState.RUNNING:
+            self._jobs.answer(self._jobs.among(consumer, ranges), state)
+        else:
+            self._end_jobs(consumer, self._jobs.among(consumer, ranges), state)
+
+    @property
+    def has_skipped_jobs(self) -> bool:
+        return bool(self._jobs)
+
+    def _end_jobs(self, consumer: int, offsets: BitMap64, state: JobState) -> None:
+        """Frees the places of skipped messages. This must precede any call that would have them delivered again."""
+        if offsets:
+            self._jobs.end(consumer, offsets, state)
+            self._core.acked(consumer, _ranges_of(offsets))
+            self._task.wake()
+            self._notice_consumed()
+
+    def _acked(self, consumer: int | None, ranges: Sequence[Range]) -> None:
+        if self._jobs:
+            if consumer is not None:
+                self._end_jobs(consumer, self._jobs.among(consumer, ranges), JobState.FINISHED)
+            kept = self._jobs.all()
+            ranges = [part for start, end in ranges for part in ranges_around(_within(kept, start, end), start, end)]
+        self._core.acked(consumer, ranges)
+
+    def _forget_jobs(self) -> None:
+        self._jobs.clear()
+        while self._lease_timers:
+            self._lease_timers.popitem()[1].cancel()
+
+    def restart(self) -> Attached:
+        self._forget_jobs()
+        return super().restart()
 
     # --- key order ---
 
@@ -362,3 +517,18 @@ class QueueSubscription(Subscription):
 
     def slots_left(self) -> int | None:
         return self._core.slots_left(self._log.end_offset) if isinstance(self._core, KeyOrderedDispatch) else None
+
+
+def _offsets_of(ranges: Iterable[Range]) -> BitMap64:
+    offsets = BitMap64()
+    for start, end in ranges:
+        offsets.add_range(start, end)
+    return offsets
+
+
+def _ranges_of(offsets: BitMap64) -> Sequence[Range]:
+    return joined((offset, offset + 1) for offset in offsets)
+
+
+def _within(offsets: BitMap64, start: int, end: int) -> BitMap64:
+    return BitMap64(takewhile(lambda offset: offset < end, offsets.iter_equal_or_larger(start)))

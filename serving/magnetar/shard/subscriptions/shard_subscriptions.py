@@ -37,6 +37,7 @@ from magnetar.metadata.outage import read_or_recall
 from magnetar.metadata.store import MetadataError
 from magnetar.node.rpc import RpcError, invalid_argument, unavailable
 from magnetar.runtime.shielding import shield
+from magnetar.shard.dispatch.skipped import SkipOutcome
 from magnetar.shard.metrics import BrokerMetrics
 from magnetar.shard.subscriptions.controls_task import ShardControls
 from magnetar.shard.subscriptions.filtering_task import FilteringTask
@@ -577,11 +578,14 @@ class SubscribedShard:
             retry_after_ms=RETRY_AFTER_MS,
         )
 
-    async def skip(self, name: str, first: int, end: int, *, for_undo: bool = False) -> int:
+    async def skip(
+        self, name: str, first: int, end: int, *, for_undo: bool = False, outcome: SkipOutcome | None = None
+    ) -> int:
         """Acknowledges the messages with first <= offset < end on behalf of an operator.
 
-        The acknowledgements are durable on return. A consumer that already holds some of the messages may still process
-        them. With `for_undo`, its acknowledgements of them are stored, which needs the feature SAFE_DEFAULTS.
+        The acknowledgements are durable on return. A consumer that already holds some of the messages is told, and
+        `outcome` gets its answers. It may still process them. With `for_undo`, its acknowledgements of them are stored,
+        which needs the feature SAFE_DEFAULTS.
 
         Returns:
             The number of newly acknowledged messages.
@@ -595,8 +599,8 @@ class SubscribedShard:
             raise subscription_not_found(self.topic, name)
         if (refused := self.replication.consumer_refusal(name)) is not None:
             raise refused
-        if for_undo and subscription is not None:
-            subscription.note_skip(first, end)
+        if subscription is not None:
+            subscription.note_skip(first, end, outcome or SkipOutcome(), for_undo=for_undo)
         before = cursor.backlog(self.log.end_offset)
         durable = self.acknowledge(name, [(first, end)])
         skipped = before - cursor.backlog(self.log.end_offset)
@@ -793,7 +797,7 @@ class SubscribedShard:
             if cursor is None or not self.is_sealed:
                 return DrainProgress.SETTLED
             left = 0
-            if cursor.floor < self.log.end_offset:
+            if cursor.floor < self.log.end_offset or (subscription is not None and subscription.has_skipped_jobs):
                 if subscription is None or not subscription.has_ordered_keys:
                     return DrainProgress.SETTLED
                 left = subscription.slots_left() or 0

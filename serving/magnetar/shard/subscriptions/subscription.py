@@ -39,9 +39,10 @@ from magnetar.shard.dispatch.dispatcher_task import DispatchTask
 from magnetar.shard.dispatch.flow import CONSUMER_UNACKED_MAX, InvalidCredit, Pacer
 from magnetar.shard.dispatch.gate import Gate
 from magnetar.shard.dispatch.loaded import LoadedBatch
+from magnetar.shard.dispatch.offset_set import indices
 from magnetar.shard.dispatch.queue import QueueDispatch
 from magnetar.shard.dispatch.redelivery import NackedMessages
-from magnetar.shard.dispatch.skipped import SkippedDeliveries
+from magnetar.shard.dispatch.skipped import SkipOutcome, SkippedDeliveries
 from magnetar.shard.dispatch.stream import StreamDispatch
 from magnetar.shard.subscriptions.assignment_task import SharingPort
 from magnetar.shard.subscriptions.filtering import FormerFilter
@@ -408,7 +409,7 @@ class Subscription(ABC):
             self._consumed_to = floor
         consumer = None if port is None else self._ids.get(port)
         acked = [(0, floor), *ranges] if floor else ranges
-        self._core.acked(consumer, acked)
+        self._acked(consumer, acked)
         if (
             self._skipped.held
             and consumer is not None
@@ -421,9 +422,25 @@ class Subscription(ABC):
         self._notice_consumed()
         return durable
 
-    def note_skip(self, first: int, end: int) -> None:
+    def _acked(self, consumer: int | None, ranges: Sequence[Range]) -> None:
+        """Tells the dispatcher that the cursor has acknowledged these messages."""
+        self._core.acked(consumer, ranges)
+
+    def find_running(self, first: int, end: int, outcome: SkipOutcome) -> None:
+        """Adds the messages with first <= offset < end that consumers have to the outcome of a skip."""
+        for _, start, bits in self._held_between(first, end):
+            outcome.running.update([start + index for index in indices(bits)])
+
+    def note_skip(self, first: int, end: int, outcome: SkipOutcome, *, for_undo: bool) -> None:
         """Prepares for the acknowledgements of the consumers that hold messages which are about to be skipped."""
-        self._skipped.skipping(self._held_between(first, end), self._core.consumers, self._core.cursor_epoch)
+        self.find_running(first, end, outcome)
+        if for_undo:
+            self._skipped.skipping(self._held_between(first, end), self._core.consumers, self._core.cursor_epoch)
+
+    @property
+    def has_skipped_jobs(self) -> bool:
+        """Whether handlers are still running for messages that were skipped."""
+        return False
 
     def _held_between(self, first: int, end: int) -> Iterator[tuple[int, int, int]]:
         """Yields (consumer, start, bits) for the delivered, unacknowledged messages with first <= offset < end."""
