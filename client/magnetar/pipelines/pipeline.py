@@ -155,9 +155,13 @@ class Pipeline:
             except InvalidArgument as error:
                 if not (found := [one for one in step.topics if one in tables and one not in self._declared]):
                     raise
-                raise InvalidArgument(
-                    f"{found[0]} is a table, whose changes a query sees as rows only if stream() declares it: {error}"
-                ) from None
+                text = f"{found[0]} is a table, whose changes a query sees as rows only if stream() declares it"
+                text += f": {error}"
+                try:  # One error names all such tables.
+                    copy(self)._plan_with({*tables} - {found[0]})
+                except InvalidArgument as later:
+                    text += f"; also, {later}"
+                raise InvalidArgument(text) from None
         vars(self).update(vars(new))
 
     def _register(self, add: Callable[[Pipeline], None]) -> None:
@@ -687,6 +691,10 @@ class Pipeline:
                     f"select a column that tells them apart, and name all key columns with key= (topic=`{step.target}`)"
                 )
         self.steps.append(step)
+        changing = [one for one in writers if isinstance(one, SqlStep) and one.is_changing]
+        for one in changing if len(changing) > 1 else ():
+            peers = tuple(other.name for other in changing if other is not one)
+            self.steps[self.steps.index(one)] = replace(one, peers=peers)
 
 
 def _place(sink: str) -> str:

@@ -108,6 +108,7 @@ class SqlStep:
         is_running: Whether the query has no windows and keeps state, because it combines rows or reads only tables.
         is_changing: Whether the results of a running query are replaced and deleted by key.
         keys: The key columns of a running query's results, if the step or its sink names them.
+        peers: The names of the other steps whose changing results go to the target of these changing results.
         ttl_us: How long a running query keeps the state of a key that gets no more rows, or None for no limit.
         deletes_unmatched: The names of the streams that are changes of a table. A row without a result deletes its key.
         keeps_key: Whether a result has the key of its input message. `keeps_properties` is similar.
@@ -133,6 +134,7 @@ class SqlStep:
     assumes_events: tuple[str, ...] = ()
     keeps_key: bool = False
     keeps_properties: bool = False
+    peers: tuple[str, ...] = ()
 
     @property
     def every_us(self) -> int | None:

@@ -3,16 +3,18 @@
 import json
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
+from itertools import permutations
 
 from magnetar.client import AlreadyExists, Client, InvalidArgument, NotAuthorized, OperationRefused, TopicNotFound
 from magnetar.client._tooling.admin import is_compacted
+from magnetar.pipelines._model.steps import EachStep, SqlStep
 from magnetar.pipelines._runtime.debezium_rows import is_change_of_table
 from magnetar.pipelines._runtime.recovery.repairs import InputChanged
 from magnetar.pipelines._runtime.result_topics import IS_TABLE, described_results
 from magnetar.pipelines._runtime.rows import first_rows
 from magnetar.pipelines._state.checkpoint import StateRow
 from magnetar.pipelines._state.outbox import is_sink, last_number
-from magnetar.pipelines._state.progress import has_read
+from magnetar.pipelines._state.progress import has_read, topics_read
 from magnetar.pipelines._state.step_records import step_records
 from magnetar.pipelines._state.store import PIPELINE, PipelineState
 from magnetar.pipelines.pipeline import Pipeline
@@ -89,15 +91,41 @@ def needs_compaction(topic: str) -> str:
     )
 
 
-async def unfit_targets(client: Client, pipeline: Pipeline) -> set[str]:
-    """Returns the topics for changing results that are not compacted, and have messages that compaction may remove."""
-    changing, found = _changing_targets(pipeline), set()
-    for topic in {*changing} - await compacted(client, changing):
+async def unfit_targets(client: Client, pipeline: Pipeline, state: PipelineState) -> dict[str, str]:
+    """Returns why some steps would lose rows in their targets, by step name."""
+    found = await _unordered_deletions(client, pipeline, state)
+    for topic in {*_changing_targets(pipeline)} - await compacted(client, _changing_targets(pipeline)):
         with suppress(NotAuthorized, TopicNotFound):
             shards = (await client.admin.topics.describe(topic)).shards
             if any(one.end_offset > one.start_offset or not one.end_known for one in shards):
-                found.add(topic)
+                writers = (step for step in pipeline.queries if step.is_changing and step.target == topic)
+                found[next(writers).name] = needs_compaction(topic)
     return found
+
+
+async def _unordered_deletions(client: Client, pipeline: Pipeline, state: PipelineState) -> dict[str, str]:
+    """Refuses new steps that copy different tables to one keyed target, unless all know their keys (`upserts.py`)."""
+    found, records = {}, step_records(state)
+    for step, other in permutations(pipeline.steps, 2):
+        if step.target is None or step.target != other.target or {*step.topics} == {*other.topics}:
+            continue
+        is_new = not records.keys() >= {step.name, other.name} and (bool(records) or not topics_read(state))
+        is_copy = isinstance(step, EachStep) or not step.combines_rows
+        is_changing = isinstance(other, SqlStep) and other.is_changing
+        is_keyed = is_changing or (step.target in pipeline.sinks and pipeline.sinks[step.target].key is not None)
+        if not (is_new and is_copy and is_keyed and await _reads_changes(client, pipeline, step)):
+            continue
+        if is_changing or await _reads_changes(client, pipeline, other):
+            found[step.name] = (
+                f"the step passes on the deletions of a table, which would remove a key that has moved to {other.name}: "
+                f"write to a new topic, declare it with table(), and copy it to {step.target} with a query"
+            )
+    return found
+
+
+async def _reads_changes(client: Client, pipeline: Pipeline, step: EachStep | SqlStep) -> bool:
+    streams = step.topics if isinstance(step, EachStep) else [one.topic for one in step.streams]
+    return any(map(pipeline._has_changes, streams)) or bool(await compacted(client, streams))
 
 
 def _changing_targets(pipeline: Pipeline) -> list[str]:

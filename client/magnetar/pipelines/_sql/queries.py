@@ -33,7 +33,6 @@ from magnetar.pipelines._sql.query_results import target_type
 from magnetar.pipelines._sql.row_queries import RowQuery, check_columns, explained
 from magnetar.pipelines._sql.running.step import RunningStep
 from magnetar.pipelines._sql.running.table_keys import learn_table_key
-from magnetar.pipelines._sql.running.upserts import deletions_first
 from magnetar.pipelines._sql.tables import LOADED_ROWS, Table
 from magnetar.pipelines._sql.window_steps import WindowStep
 from magnetar.pipelines._sql.windows import LATE
@@ -61,7 +60,7 @@ class QueryResults(NamedTuple):
     """The outcome of processing some rows.
 
     Attributes:
-        results: The target and the results of each step.
+        results: Each target with its results.
         dead: The index and reason for each row that does not fit its columns, is late for all its windows, or makes a
             query fail.
         late: How many of the dead rows are late.
@@ -302,16 +301,15 @@ class Queries:
             self._grow_for(topic, part)
             for one in self._running:
                 if topic in one.step.topics:
-                    results.setdefault(one.step.name, []).extend(chain(*one.begin(self._stored_rows)))
+                    results.setdefault(one.step.target, []).extend(chain(*one.begin(self._stored_rows)))
             is_table = topic in self._tables
             reasons = (
                 self._change(topic, part, results) if is_table else self._add(topic, part, results, again, without)
             )
             reasons |= {} if is_repeated else dict(part.unfit)
             dead += [(places[part.start + at], why) for at, why in sorted(reasons.items()) if part.rows.is_new[at]]
-        targets = {step.name: step.target for step in self._queries}
         late = sum(reason == LATE for _, reason in dead)
-        return QueryResults([(targets[name], some) for name, some in results.items()], dead, late)
+        return QueryResults(list(results.items()), dead, late)
 
     def advance(self, now_us: int | None) -> list[tuple[str, list[StepResult]]]:
         """Starts the running queries that are new, expires keys, and returns the results.
@@ -422,11 +420,9 @@ class Queries:
         table = self._tables[topic]
         without_key = table.change(part.rows, part.table)
         dead = dict([one for step in self.windows for one in step.change(topic, table.versions, part.rows)])
-        readers = [one for one in self._running if topic in one.step.topics]
-        for target in dict.fromkeys(one.step.target for one in readers):
-            writers = [one for one in readers if one.step.target == target]
-            found = [one.add(topic, table.newest, part.rows, dead, table.changed_keys) for one in writers]
-            results[writers[0].step.name] += deletions_first(found)
+        for one in self._running:
+            if topic in one.step.topics:
+                results[one.step.target] += one.add(topic, table.newest, part.rows, dead, table.changed_keys)
         return dead | dict(without_key)
 
     def _add(
@@ -440,7 +436,7 @@ class Queries:
         """Passes rows of a stream to its steps, and returns the reason for each row that a step cannot use.
 
         Args:
-            results: Receives the results of the queries without windows, by step name.
+            results: Receives the results of the queries without windows, by target.
         """
         table, rows, name = part.table, part.rows, self._inputs[topic].name
         for joined in (one for step in self._queries if topic in step.topics for one in step.tables):
@@ -462,12 +458,12 @@ class Queries:
             deletions = [at for at in deletions if rows.is_new[at]]
         self._load_tables()
         for one in running:
-            results[one.step.name] += one.add(topic, part.for_step(one.step, table), rows, dead)
+            results[one.step.target] += one.add(topic, part.for_step(one.step, table), rows, dead)
         for query in queries:
             numbers = self._numbers_of(query.step, topic)
             own, deleted = with_old if query.step.name in again else (table, deletions)
             own = part.for_step(query.step, own)
-            results.setdefault(query.step.name, []).extend(query.run(name, own, rows, numbers, deleted, dead))
+            results.setdefault(query.step.target, []).extend(query.run(name, own, rows, numbers, deleted, dead))
         self._connection.register(name, table.slice(0, 0).drop_columns([TIME]))
         return dead
 

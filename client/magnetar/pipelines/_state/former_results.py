@@ -73,12 +73,12 @@ def emptied(state: PipelineState, spaces: Iterable[str]) -> Work:
 
 
 def add_former_key(state: PipelineState, target: str, key: str) -> None:
-    state.put(FORMER_KEYS + target, _comparable(target, key), StateRow(key.encode()))
+    state.put(FORMER_KEYS + target, comparable_key(target, key), StateRow(key.encode()))
 
 
 def remove_former_key(state: PipelineState, target: str, key: str) -> None:
     """Keeps a sweep from deleting a key, because a current result has it."""
-    if (known := _comparable(target, key)) in state.rows(FORMER_KEYS + target):
+    if (known := comparable_key(target, key)) in state.rows(FORMER_KEYS + target):
         state.put(FORMER_KEYS + target, known, None)
 
 
@@ -153,7 +153,7 @@ def _published_keys(state: PipelineState, prefix: str) -> Iterator[str]:
         yield from published_digests(state.rows(space)[id].value.decode())
 
 
-def _comparable(target: str, key: str) -> str:
+def comparable_key(target: str, key: str) -> str:
     """Returns a text that is the same for all keys that the target treats as equal.
 
     A sink compares the values of its key columns. If an edit turned the key 7 into "7", a sweep would otherwise delete

@@ -23,7 +23,6 @@ from enum import StrEnum
 from typing import NamedTuple
 
 from magnetar.pipelines._model.steps import EachStep, SqlStep
-from magnetar.pipelines._runtime.compacted_topics import needs_compaction
 from magnetar.pipelines._runtime.edits.changes import (
     OTHER_USES,
     changed_part,
@@ -38,7 +37,7 @@ from magnetar.pipelines._state.outbox import last_number
 from magnetar.pipelines._state.processed_rows import Loss
 from magnetar.pipelines._state.progress import has_read, topics_read
 from magnetar.pipelines._state.sink_tables import SinkTables
-from magnetar.pipelines._state.step_records import former_queries, step_records, stored_definitions
+from magnetar.pipelines._state.step_records import StepRecord, former_queries, step_records, stored_definitions
 from magnetar.pipelines._state.store import (
     FORMER_KEYS,
     PIPELINE,
@@ -52,6 +51,7 @@ from magnetar.pipelines.sinks import key_columns
 
 NEW = "it is new"
 OTHER_CASTS = "its casts have changed"
+SHARED = "it now keeps the keys that other steps write to its target"
 LOST = "its table is missing or empty"
 REQUESTED = "--rebuild asks for it"
 
@@ -81,7 +81,7 @@ class Facts(NamedTuple):
         unfit: The running queries whose stored state does not fit them any more.
         requested: The steps that `--rebuild` names.
         corrected: The steps among `changes` whose meaning has been corrected.
-        unfit_targets: The topics for changing results that have messages and are not compacted.
+        unfit_targets: Why the targets of some steps would lose rows, by step name.
     """
 
     changes: Mapping[str, str]
@@ -91,7 +91,7 @@ class Facts(NamedTuple):
     tables: SinkTables = SinkTables()
     requested: Collection[str] = ()
     corrected: Collection[str] = ()
-    unfit_targets: Collection[str] = ()
+    unfit_targets: Mapping[str, str] = {}
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,7 +141,13 @@ def edited_steps(pipeline: Pipeline, state: PipelineState) -> dict[str, str]:
             found[step.name] = NEW
         elif not step.is_running and not step.session and step.name in definitions:
             found[step.name] = "its query has changed"
+        elif step.peers and not (step.streams and step.tables) and not _had_peers(records, step):
+            found[step.name] = SHARED  # The state lacks the payloads that `upserts.py` needs.
     return found
+
+
+def _had_peers(records: Mapping[str, StepRecord], step: SqlStep) -> bool:
+    return sum(one.target == step.target and one.kind == "changing" and one.meaning > 0 for one in records.values()) > 1
 
 
 def _may_have_skipped(state: PipelineState, step: SqlStep) -> bool:
@@ -151,7 +157,7 @@ def _may_have_skipped(state: PipelineState, step: SqlStep) -> bool:
 
 
 def _is_doubtful(change: str | None) -> bool:
-    return change is not None and (change == OTHER_CASTS or OTHER_USES in change)
+    return change is not None and (change in (OTHER_CASTS, SHARED) or OTHER_USES in change)
 
 
 def _has_never_run(pipeline: Pipeline, state: PipelineState, step: SqlStep) -> bool:
@@ -244,6 +250,8 @@ class _Planner:
             if step.name not in self._no_rebuild:
                 remedy = f"write all results with --rebuild {step.name}, or only new ones with --no-rebuild {step.name}"
                 found = StepPlan(Action.STOP, f"{LOST}: {remedy}")
+        if reason := self._facts.unfit_targets.get(step.name):
+            found = StepPlan(Action.STOP, reason)
         change = self._facts.changes.get(step.name)
         is_edited = found.action is Action.REBUILD or (
             change is not None and not _is_doubtful(change) and step.name not in self._no_rebuild
@@ -260,7 +268,7 @@ class _Planner:
     def _plan_query(self, step: SqlStep, outdated: str | None) -> StepPlan:
         change, is_keyed = self._facts.changes.get(step.name), self.is_keyed(step)
         is_dropped = step.name in self._dropped and (step.is_running or step.name in self._definitions)
-        if refusal := self._check_tables(step) or self._check_correction(step) or self._check_target(step):
+        if refusal := self._check_tables(step) or self._check_correction(step):
             return refusal
         if is_dropped and self._read(_streams(step)):
             return StepPlan(Action.START, "--drop deletes its state, so it lacks the stream rows that were read")
@@ -382,10 +390,6 @@ class _Planner:
                     f"{self._pipeline.name} --from earliest`",
                 )
         return None
-
-    def _check_target(self, step: SqlStep) -> StepPlan | None:
-        is_unfit = step.is_changing and step.target in self._facts.unfit_targets
-        return StepPlan(Action.STOP, needs_compaction(step.target)) if is_unfit else None
 
     def _check_correction(self, step: SqlStep) -> StepPlan | None:
         name, facts, before = step.name, self._facts, self._records.get(step.name)

@@ -12,6 +12,7 @@ from magnetar.pipelines._runtime.compacted_topics import compacted, unfit_target
 from magnetar.pipelines._runtime.edits.corrections import find_corrections, outdated_steps
 from magnetar.pipelines._runtime.edits.plan import (
     OTHER_CASTS,
+    SHARED,
     EditPlan,
     Facts,
     edited_steps,
@@ -70,7 +71,7 @@ class Surveyor:
         """The running queries that have state."""
         self._tables = SinkTables()
         self._corrections: dict[str, str] = {}
-        self._unfit_targets: Collection[str] = ()
+        self._unfit_targets: Mapping[str, str] = {}
 
     async def survey(self) -> Survey:
         """Raises InvalidArgument if a query does not fit its input."""
@@ -78,7 +79,7 @@ class Surveyor:
         self._check_requests()
         self._tables = await look_at_tables(pipeline, state, self._options.rebuild, self._options.no_rebuild)
         with self._waiting.on("the policies of the topics are checked"):
-            self._unfit_targets = await unfit_targets(self._client, pipeline)
+            self._unfit_targets = await unfit_targets(self._client, pipeline, state)
         if outdated_steps(pipeline, state):
             await self._find_corrections()
         changes = await self._changed_definitions() | edited_steps(pipeline, state) | self._corrections
@@ -133,7 +134,7 @@ class Surveyor:
         queries = await self._queries(columns)
         unfit = await asyncio.to_thread(self._unfit, queries, changes)
         # The definition of a running query tells more exactly than its record whether its state still fits.
-        running, unseen = {step.name for step in self._running}, ("its function", OTHER_CASTS)
+        running, unseen = {step.name for step in self._running}, ("its function", OTHER_CASTS, SHARED)
         changes = {name: why for name, why in changes.items() if name not in running or why.startswith(unseen)}
         with self._waiting.on("the stored rows of the topics are checked"):
             topics = topics_to_examine(pipeline, self._state)

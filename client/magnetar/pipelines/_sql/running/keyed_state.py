@@ -34,6 +34,10 @@ class Space:
         row = self._state.rows(self._name).get(key)
         return None if row is None else row.value.decode()
 
+    @property
+    def is_empty(self) -> bool:
+        return not self._state.rows(self._name)
+
     def kept_keys(self) -> Iterator[str]:
         return iter(self._state.rows(self._name))
 
@@ -56,6 +60,10 @@ class StepState:
         if name not in self._spaces:
             self._spaces[name] = Space(self._state, f"{RUNNING}{self._step}/{name}")
         return self._spaces[name]
+
+    def of_step(self, step: str) -> StepState:
+        """Returns the state of another step, from which to read what that step has kept."""
+        return StepState(self._state, step)
 
     def numbers(self, count: int) -> range:
         """Returns ascending numbers that the step has not used before."""

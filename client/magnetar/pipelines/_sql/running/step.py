@@ -129,10 +129,7 @@ class RunningStep:
             if found.feed.is_changing and not self._awaits_key:
                 set_table_key(self._pipeline_state, self.step.target, key)
             is_unique, columns = self._is_unique(found, key), None if self._keeps_message_keys(found) else key
-            upserts = Upserts(
-                self._context.state, self.step.name, columns, is_sink=is_sink(self.step.target), is_unique=is_unique
-            )
-            self._planned = found, upserts
+            self._planned = found, Upserts(self._context.state, self.step, columns, is_unique=is_unique)
         return self._planned
 
     def _table_key(self, table: TableInput) -> Sequence[str]:

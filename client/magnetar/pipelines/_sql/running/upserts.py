@@ -3,6 +3,9 @@
 For each row id (see `operators.py`), the state has the keys under which the id's rows were published, with a digest of
 each payload. A result that has not changed is not published again, and a key that no row has any more is deleted.
 
+A key can move between steps that share a target, and their inputs arrive in any order. Such steps also store each
+payload. If one of them loses a key that another has, it publishes the other's result again in place of a deletion.
+
 Pure: this module does no I/O.
 """
 
@@ -10,13 +13,14 @@ import json
 from collections.abc import Mapping, Sequence
 from datetime import datetime
 from hashlib import blake2b
-from itertools import chain, takewhile
 from typing import Any
 
 from magnetar.pipelines._model.functions import StepResult, step_result
 from magnetar.pipelines._model.json_values import key_text, text_of, to_json
+from magnetar.pipelines._model.steps import SqlStep
 from magnetar.pipelines._sql.running.keyed_state import StepState
-from magnetar.pipelines._state.former_results import DIGEST_LENGTH, published_digests
+from magnetar.pipelines._state.former_results import DIGEST_LENGTH, comparable_key, published_digests
+from magnetar.pipelines._state.outbox import is_sink
 
 
 class Upserts:
@@ -29,13 +33,15 @@ class Upserts:
             state also has a row for each key, so that a second result with that key is noticed.
     """
 
-    def __init__(
-        self, state: StepState, step: str, columns: Sequence[str] | None, *, is_sink: bool, is_unique: bool
-    ) -> None:
-        self._step, self._columns, self._is_sink = step, columns, is_sink
-        self._column = columns[0] if columns and len(columns) == 1 and not is_sink else None
+    def __init__(self, state: StepState, step: SqlStep, columns: Sequence[str] | None, *, is_unique: bool) -> None:
+        self._step, self._columns, self._is_sink = step, columns, is_sink(step.target)
+        self._column = columns[0] if columns and len(columns) == 1 and not self._is_sink else None
         self._is_unique = is_unique
         self._published, self._keys = state.space("published"), state.space("keys")
+        self._payloads = state.space("payloads")
+        self._of_peers = [state.of_step(name).space("payloads") for name in step.peers]
+        # Payloads from a time with peers are kept up to date, because a later peer would publish them.
+        self._keeps_payloads = bool(step.peers) or not self._payloads.is_empty
 
     def key_of(self, row: Mapping[str, Any]) -> str:
         """Returns the message key of a result. For a sink, it is the key of the result's deletion."""
@@ -46,7 +52,7 @@ class Upserts:
             if text := text_of(value) if isinstance(value, datetime) else key_text(value):
                 return text
         if not self._columns:
-            return self._step
+            return self._step.name
         return to_json({name: row[name] for name in self._columns}).decode()
 
     def results(
@@ -60,7 +66,7 @@ class Upserts:
                 published.changes[id] = None
         digests: dict[str, str] = {}
         by_id: dict[str, list[str]] = {}
-        upserts = []
+        changed: dict[str, bytes] = {}
         for row, id in zip(rows, ids, strict=True):
             key, payload = _row_key(id) if self._columns is None else self.key_of(row), to_json(row)
             if key in digests or (key not in former and self._is_tracked(key) and self._take(key)):
@@ -71,7 +77,7 @@ class Upserts:
             by_id.setdefault(id, []).append(key)
             digest = digests[key] = blake2b(payload, digest_size=DIGEST_LENGTH // 2).hexdigest()
             if former.get(key) != digest:
-                upserts.append(step_result(payload, None if self._is_sink else key, None))
+                changed[key] = payload
         for id, keys in by_id.items():
             is_single = len(keys) == 1
             published.changes[id] = (
@@ -79,7 +85,20 @@ class Upserts:
             )
         deleted = [key for key in former if key not in digests]
         self._keys.changes |= dict.fromkeys(filter(self._is_tracked, deleted))
-        return [StepResult(b"", key.encode() if self._is_sink else key, None) for key in deleted] + upserts
+        if self._keeps_payloads:
+            changed |= self._share(changed, deleted)
+        gone = [StepResult(b"", key.encode() if self._is_sink else key, None) for key in deleted if key not in changed]
+        return gone + [step_result(payload, None if self._is_sink else key, None) for key, payload in changed.items()]
+
+    def _share(self, changed: Mapping[str, bytes], deleted: Sequence[str]) -> dict[str, bytes]:
+        """Stores the changes for the step's peers. Returns their payloads for the deleted keys."""
+        found, target = {}, self._step.target
+        for key in deleted:
+            self._payloads.changes[known := comparable_key(target, key)] = None
+            if payload := next(filter(None, (one.get(known) for one in self._of_peers)), None):
+                found[key] = payload.encode()
+        self._payloads.changes |= {comparable_key(target, key): payload.decode() for key, payload in changed.items()}
+        return found
 
     def _is_tracked(self, key: str) -> bool:
         """Returns whether the state must record this key in order to detect a second result with the same key.
@@ -93,15 +112,6 @@ class Upserts:
         is_taken = self._keys.get(key) is not None
         self._keys.changes[key] = ""
         return is_taken
-
-
-def deletions_first(results: Sequence[Sequence[StepResult]]) -> list[StepResult]:
-    """Merges the results that several steps have for the same rows and one target. Each step's order is kept.
-
-    A key can move from one step's results to another's. In the order of the steps, its deletion could come last.
-    """
-    first = [list(takewhile(lambda one: not one.payload, some)) for some in results]
-    return [*chain(*first), *chain(*(some[len(gone) :] for some, gone in zip(results, first, strict=True)))]
 
 
 def _row_key(id: str) -> str:
