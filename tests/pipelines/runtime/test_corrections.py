@@ -11,7 +11,7 @@ import duckdb
 import pytest
 
 from magnetar.client import InvalidArgument, connect, sync
-from magnetar.pipelines import DuckDB, Pipeline, read_sql, read_table
+from magnetar.pipelines import DuckDB, Pipeline, read_sql, read_table, run_pipeline
 from magnetar.pipelines._runtime import instance, runner
 from magnetar.pipelines._runtime.runner import PipelineRun
 from magnetar.pipelines._state.changelog import read_state
@@ -38,6 +38,11 @@ PROGRAMS = {
     "p.sql('SELECT u.id, l.age FROM users u JOIN loose l USING (id)', to='lookup', key='id')",
 }
 """The pipelines that the last release starts. Each has one step with the same name."""
+
+MANY = (
+    "p.sql('FROM loose', to='copied'); p.sql('SELECT count(*) AS n FROM copied', to='counted'); "
+    "p.sql('SELECT age, sum(price) AS spent FROM orders JOIN users USING (id) GROUP BY age', to='spent')"
+)
 
 RELEASED_RUN = """
 import json, sys
@@ -163,11 +168,47 @@ async def test_an_empty_target_is_compacted_and_another_is_refused(client):
     assert [(await client.admin.topics.policy(one)).cleanup for one in ("empty", "filled")] == ["compact", "delete"]
 
 
+async def test_a_step_that_is_added_for_the_same_table_does_not_delete_the_keys_that_have_moved(client, tmp_path):
+    def copying(*topics):
+        pipeline, sink = Pipeline("moves"), DuckDB(tmp_path / "db", "copy", key="id")
+        for topic in topics:
+            pipeline.sql(f"FROM {topic}", to=sink, name=topic)
+        return pipeline, sink
+
+    for topic in ("active", "retired"):
+        await create_table(client, topic)
+    await change(client, "retired", (1, 70))
+    await run(client, copying("retired")[0])
+    await change(client, "active", (1, 60), (2, 30))
+    await run(client, copying("retired", "active")[0])
+    await change(client, "active", (1, None))
+    await run(client, copying("retired", "active")[0])
+    assert copied(tmp_path / "db") == [(1, 70), (2, 30)]
+
+    pipeline, sink = copying("retired")
+    pipeline.each("active", to=sink, name="function")(lambda row: row)
+    with pytest.raises(InvalidArgument, match="a key that has moved to retired"):
+        await run(client, pipeline, drop=["active"])
+
+
+async def test_one_error_names_all_tables_that_queries_can_read_only_as_streams(client):
+    pipeline = Pipeline("expiring")
+    for topic in ("cats", "dogs"):
+        await create_table(client, topic)
+        pipeline.sql(f"SELECT age, count(*) FROM {topic} GROUP BY age", to=f"{topic}_ages", ttl="1 day")
+    with pytest.raises(InvalidArgument, match=r"cats is a table.*dogs is a table"):
+        await run(client, pipeline)
+
+
 async def test_released_pipelines_are_rebuilt_or_stop_before_any_change(client, server, tmp_path):
     def program(name):
         names = {"p": Pipeline(name), "DuckDB": DuckDB, "folder": str(tmp_path)}
-        exec(PROGRAMS[name].replace(", unmatched='delete'", ""), names)
+        exec(PROGRAMS.get(name, MANY).replace(", unmatched='delete'", ""), names)
         return names["p"]
+
+    def continue_many():
+        with sync.connect(server) as blocking:
+            run_pipeline(program("many"), no_rebuild="copied", rebuild="spent", client=blocking)
 
     async def stored(name):
         state = await read_state(client, name)
@@ -183,7 +224,7 @@ async def test_released_pipelines_are_rebuilt_or_stop_before_any_change(client, 
     async with client.producer("orders") as producer:
         await producer.send(b'{"id": 1, "price": 5}')
     environment = os.environ | released_environment(tmp_path / "released") | {"MAGNETAR_SERVER": server}
-    command = [sys.executable, "-c", RELEASED_RUN, tmp_path, json.dumps(PROGRAMS)]
+    command = [sys.executable, "-c", RELEASED_RUN, tmp_path, json.dumps(PROGRAMS | {"many": MANY})]
     await asyncio.to_thread(subprocess.run, command, env=environment, check=True, cwd=tmp_path)
     assert copied(tmp_path / "copy") == [(1, 20), (2, 30)]
     assert await current(client, "total") == {"total": [4, 93]}
@@ -200,6 +241,10 @@ async def test_released_pipelines_are_rebuilt_or_stop_before_any_change(client, 
             await run(client, program(name))
         assert await stored(name) == before
         await run(client, program(name), **{option: [name]})
+    with pytest.raises(InvalidArgument, match=r"`copied`.*`spent`.* with `--no-rebuild copied --rebuild spent`$"):
+        await run(client, program("many"))
+    await asyncio.to_thread(continue_many)
+    assert await current(client, "spent") == {"20": [20, 5]}
     await change(client, "loose", (2, 3))
     for name in PROGRAMS:
         await run(client, program(name))

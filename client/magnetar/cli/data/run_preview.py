@@ -59,8 +59,10 @@ def show_preview(pipeline: Pipeline, found: Preview, output: Output) -> None:
             note(f"{pipeline.name} has never run: it would start at the --from position")
         elif not plan.refusals:
             note(f"{pipeline.name} would resume: {number_of(former.lag_messages, 'row')} to handle")
-    for refusal in plan.refusals:
-        raise CommandFailed(refusal, EXIT_USAGE)
+    for refusal in plan.refusals[:-1]:
+        note(refusal)
+    if plan.refusals:
+        raise CommandFailed(plan.refusals[-1], EXIT_USAGE)
 
 
 def _show_columns(columns: PipelineColumns) -> None:

@@ -22,6 +22,8 @@ def run_pipeline(
     start: Position | None = None,
     close_windows: bool = False,
     rebuild: Sequence[str] = (),
+    no_rebuild: Sequence[str] = (),
+    drop: Sequence[str] = (),
     client: "sync.Client | SharedClient | None" = None,
 ) -> int:
     """Processes the stored rows and returns, as `magnetar run --no-wait` does. Notices go to standard error.
@@ -35,6 +37,8 @@ def run_pipeline(
         start: Where the first run starts, as with `--from`.
         close_windows: Whether to close the open windows at the end of the input.
         rebuild: The steps whose results are computed again.
+        no_rebuild: The steps whose edits apply only to new rows.
+        drop: The steps and topics whose state is deleted.
         client: See `read_table`.
 
     Returns:
@@ -45,7 +49,7 @@ def run_pipeline(
         OperationRefused: Another instance of the pipeline keeps running.
         MagnetarError: A step failed.
     """
-    steps, report = [rebuild] if isinstance(rebuild, str) else rebuild, partial(print, file=sys.stderr)
+    rebuild, no_rebuild, drop = ([one] if isinstance(one, str) else one for one in (rebuild, no_rebuild, drop))
     with blocking_client(client) as opened:
         run = PipelineRun(
             asyncio_client_of(opened),
@@ -53,8 +57,10 @@ def run_pipeline(
             start=None if start is None else parsed_position(start),
             wait=False,
             close_windows=close_windows,
-            rebuild=steps,
-            report=report,
+            rebuild=rebuild,
+            no_rebuild=no_rebuild,
+            drop=drop,
+            report=partial(print, file=sys.stderr),
         )
         portal_of(opened).run(run.run())
     return run.rows

@@ -16,7 +16,7 @@ from magnetar.client import Client, InvalidArgument
 from magnetar.pipelines._model.functions import StepFailed
 from magnetar.pipelines._model.steps import EachStep, SqlStep
 from magnetar.pipelines._runtime.edits.changes import changed_part, record_of, with_other_values
-from magnetar.pipelines._runtime.edits.plan import Action
+from magnetar.pipelines._runtime.edits.plan import Action, StepPlan
 from magnetar.pipelines._runtime.edits.retention import report_retention
 from magnetar.pipelines._runtime.edits.survey import Survey, Surveyor
 from magnetar.pipelines._runtime.outage_monitor import OutageMonitor
@@ -85,8 +85,8 @@ class Edit:
     async def survey(self) -> None:
         """Plans the start. Raises InvalidArgument if the pipeline must not start."""
         self._survey = await Surveyor(self._client, self._pipeline, self._state, self._options, self._waiting).survey()
-        for refusal in self._survey.plan.refusals:
-            raise InvalidArgument(refusal)
+        if refusals := self._survey.plan.refusals:
+            raise InvalidArgument("; ".join(refusals))
         for step in self._pipeline.queries:  # Pending results are written before any query is planned.
             if (sink := self._pipeline.sinks.get(step.target)) is not None and step.is_changing and not step.keys:
                 from magnetar.pipelines._sql.running.table_keys import table_key
@@ -146,7 +146,7 @@ class Edit:
         if (
             self._options.drop
             or RESET_FROM in self._state.rows(PIPELINE)
-            or any(one != (Action.CONTINUE, "") for one in plans)
+            or any(one != StepPlan(Action.CONTINUE) for one in plans)
         ):
             await self._carry_out(self._released(), store)
 
@@ -166,7 +166,7 @@ class Edit:
             for step in self._pipeline.steps
             if step.name not in records and plan.steps[step.name].action is not Action.CONTINUE
         ]
-        for name, (action, reason) in plan.steps.items():
+        for name, (action, reason, _) in plan.steps.items():
             if reason and action is not Action.REMOVE:
                 self._options.report(f"{name} {action}: {reason}")
         formers = [one for target in sorted(plan.sweeps) for one in former_queries(self._state, target)]

@@ -13,6 +13,9 @@ Some edits may not change any result: another cast, or another value of a consta
 A step whose meaning this release has corrected (see `corrections.py`) is rebuilt without a request only if that gives
 the results that it should have had. Otherwise it stops the pipeline.
 
+After a step that stops, the later steps are planned as if the operator had passed its option. One stop can therefore
+name all steps and all options.
+
 Pure: this module does no I/O.
 """
 
@@ -54,6 +57,7 @@ OTHER_CASTS = "its casts have changed"
 SHARED = "it now keeps the keys that other steps write to its target"
 LOST = "its table is missing or empty"
 REQUESTED = "--rebuild asks for it"
+NO_REBUILD, REBUILD, DROP = "--no-rebuild", "--rebuild", "--drop"
 
 
 class Action(StrEnum):
@@ -69,6 +73,8 @@ class Action(StrEnum):
 class StepPlan(NamedTuple):
     action: Action
     reason: str = ""
+    options: Sequence[str] = ()
+    """The options that let a stopped step start, beginning with the one that keeps most of its results."""
 
 
 class Facts(NamedTuple):
@@ -123,7 +129,14 @@ class EditPlan:
 
     @property
     def refusals(self) -> list[str]:
-        return [f"{one.reason} (step=`{name}`)" for name, one in self.steps.items() if one.action is Action.STOP]
+        """Why each stopped step cannot start. If there are several, the last item has the options for all of them."""
+        stopped = {name: one for name, one in self.steps.items() if one.action is Action.STOP}
+        found = [f"{one.reason} (step=`{name}`)" for name, one in stopped.items()]
+        options = [f"{one.options[0]} {name}" for name, one in stopped.items() if one.options]
+        if len(found) > 1 and options:
+            first = "" if len(options) == len(found) else "correct the other steps, and "
+            found.append(f"to continue, {first}repeat `magnetar run` with `{' '.join(options)}`")
+        return found
 
 
 def edited_steps(pipeline: Pipeline, state: PipelineState) -> dict[str, str]:
@@ -212,7 +225,8 @@ class _Planner:
     def __init__(
         self, pipeline: Pipeline, state: PipelineState, facts: Facts, drop: Collection[str], no_rebuild: Collection[str]
     ) -> None:
-        self._pipeline, self._state, self._facts, self._no_rebuild = pipeline, state, facts, no_rebuild
+        self._pipeline, self._state, self._facts = pipeline, state, facts
+        self._no_rebuild, self._requested = {*no_rebuild}, {*facts.requested}
         self._records, self._definitions = step_records(state), stored_definitions(state)
         self._dropped = {*drop} - (already_emptied(pipeline, state) & self._definitions.keys())
         self._lost = () if RESET_FROM in state.rows(PIPELINE) else facts.tables.lost
@@ -235,6 +249,36 @@ class _Planner:
 
     def plan(self, step: EachStep | SqlStep) -> StepPlan:
         outdated = next((self._outdated[one] for one in _streams(step) if one in self._outdated), None)
+        found = continued = self._plan_step(step, outdated)
+        if found.options and step.name not in self._requested:
+            option, continued = self._try_options(step, outdated, found.options)
+            found = found._replace(options=[option] if option else ())
+        elif found.options:  # --rebuild excludes the other options.
+            found = found._replace(options=())
+        if reason := self._facts.unfit_targets.get(step.name):
+            found = StepPlan(Action.STOP, f"{found.reason}; also, {reason}" if found.action is Action.STOP else reason)
+        change = self._facts.changes.get(step.name)
+        is_edited = continued.action is Action.REBUILD or (
+            change is not None and not _is_doubtful(change) and step.name not in self._no_rebuild
+        )
+        has_results = step.target and last_number(self._state, step.target) and self._read(step.topics)
+        if step.target and has_results and (is_edited or outdated):
+            self._outdated[step.target] = outdated or step.name
+        return found
+
+    def _try_options(
+        self, step: EachStep | SqlStep, outdated: str | None, options: Sequence[str]
+    ) -> tuple[str | None, StepPlan]:
+        """Assumes the first option with which the step starts, if there is one. Returns it with the resulting plan."""
+        for option in options:
+            named = {NO_REBUILD: self._no_rebuild, REBUILD: self._requested, DROP: self._dropped}[option]
+            named.add(step.name)
+            if (found := self._plan_step(step, outdated)).action is not Action.STOP:
+                return option, found
+            named.remove(step.name)
+        return None, StepPlan(Action.STOP)
+
+    def _plan_step(self, step: EachStep | SqlStep, outdated: str | None) -> StepPlan:
         if isinstance(step, EachStep):
             is_new = step.name not in self._records and (self._records or not self._read(step.topics))
             found = self._without_rebuild(step, NEW) if is_new else StepPlan(Action.CONTINUE)
@@ -244,25 +288,12 @@ class _Planner:
             is_kept = step.is_running or step.session or step.name in self._dropped
             if step.name in self._definitions and not is_kept and found.action in (Action.START, Action.CONTINUE):
                 reason = f"the step no longer combines rows: undo the edit, or delete its state with --drop {step.name}"
-                found = StepPlan(Action.STOP, reason)
+                found = StepPlan(Action.STOP, reason, [DROP])
         if step.target in self._lost and found.action is Action.CONTINUE:
             found = StepPlan(Action.CONTINUE, f"{LOST}, and gets only the step's new results")
             if step.name not in self._no_rebuild:
                 remedy = f"write all results with --rebuild {step.name}, or only new ones with --no-rebuild {step.name}"
-                found = StepPlan(Action.STOP, f"{LOST}: {remedy}")
-        if reason := self._facts.unfit_targets.get(step.name):
-            found = StepPlan(Action.STOP, reason)
-        change = self._facts.changes.get(step.name)
-        is_edited = found.action is Action.REBUILD or (
-            change is not None and not _is_doubtful(change) and step.name not in self._no_rebuild
-        )
-        if (
-            (is_edited or outdated)
-            and step.target
-            and last_number(self._state, step.target)
-            and self._read(step.topics)
-        ):
-            self._outdated[step.target] = outdated or step.name
+                found = StepPlan(Action.STOP, f"{LOST}: {remedy}", [REBUILD, NO_REBUILD])
         return found
 
     def _plan_query(self, step: SqlStep, outdated: str | None) -> StepPlan:
@@ -277,16 +308,18 @@ class _Planner:
                 return StepPlan(Action.STOP, f"{change}, so it cannot continue from its state: leave out --no-rebuild")
             return StepPlan(Action.CONTINUE) if change is None else self._without_rebuild(step, change)
         if outdated and is_keyed:
+            option = DROP if step.name in self._facts.unfit else NO_REBUILD
             return StepPlan(
                 Action.STOP,
                 f"the step reads results of {outdated} as a stream, which that step cannot take back after its edit: "
                 f"compute all results again with `magnetar pipelines reset {self._pipeline.name} --from earliest`, or "
-                f"apply the edit only to new rows with --no-rebuild {step.name}",
+                f"apply the edit only to new rows with {option} {step.name}",
+                [option],
             )
         if not is_keyed and (refill := self._plan_refill(step)) is not None:
             return refill
         if is_keyed and (change is None or _is_doubtful(change)):
-            change = REQUESTED if step.name in self._facts.requested else LOST if step.target in self._lost else change
+            change = REQUESTED if step.name in self._requested else LOST if step.target in self._lost else change
         if (change := "--drop deletes its state" if is_dropped else change) is None:
             return self._plan_unedited(step)
         has_former = is_keyed and self.has_former_results(step) and RESET_FROM not in self._state.rows(PIPELINE)
@@ -297,6 +330,7 @@ class _Planner:
                 Action.STOP,
                 f"an earlier release wrote to {step.target} without recording its query, so a rebuild could not delete "
                 f"the former results: start the pipeline once without the edit, or pass --no-rebuild {step.name}",
+                [NO_REBUILD],
             )
         if step.every_us or not (is_keyed or step.is_running or not last_number(self._state, step.target)):
             return self._without_rebuild(step, change)
@@ -321,12 +355,12 @@ class _Planner:
 
     def _plan_refill(self, step: EachStep | SqlStep) -> StepPlan | None:
         """Plans the rebuild of a step that is not keyed. Returns None if it is neither requested nor needed."""
-        is_requested = step.name in self._facts.requested
+        is_requested = step.name in self._requested
         if not (is_requested or (step.target in self._lost and isinstance(step, SqlStep))) or not self._read(
             step.topics
         ):
             return None
-        if obstacle := refill_obstacle(self._pipeline, self._state, step, self._facts.tables, self._facts.requested):
+        if obstacle := refill_obstacle(self._pipeline, self._state, step, self._facts.tables, self._requested):
             return StepPlan(Action.STOP, f"the step cannot be rebuilt, because {obstacle}") if is_requested else None
         change, sink = REQUESTED if is_requested else LOST, self._pipeline.sinks.get(step.target or "")
         needs_all = sink is None or sink.key is None or (isinstance(step, SqlStep) and bool(step.every_us))
@@ -339,11 +373,11 @@ class _Planner:
         return StepPlan(Action.REBUILD, change)
 
     def _without_input(self, step: EachStep | SqlStep, change: str, topic: str, loss: Loss) -> StepPlan:
-        is_running = isinstance(step, SqlStep) and step.is_running
+        is_running, option = isinstance(step, SqlStep) and step.is_running, NO_REBUILD
         if step.name in self._facts.unfit or (
             change not in (LOST, REQUESTED) and step.name in self._definitions and not is_running
         ):
-            remedy = f"undo the edit, or delete its state and count only new rows with --drop {step.name}"
+            remedy, option = f"undo the edit, or delete its state and count only new rows with --drop {step.name}", DROP
         elif change == LOST:
             remedy = f"restore the table, or write only new results to it with --no-rebuild {step.name}"
         elif change == REQUESTED:
@@ -354,6 +388,7 @@ class _Planner:
             Action.STOP,
             f"the step needs a rebuild because {change}, but rows that the pipeline has read from {topic} were "
             f"{loss.value}, so its results would be incomplete: {remedy}",
+            [option],
         )
 
     def _plan_rebuild(self, step: SqlStep, change: str, *, is_needed: bool) -> StepPlan:
@@ -393,7 +428,7 @@ class _Planner:
 
     def _check_correction(self, step: SqlStep) -> StepPlan | None:
         name, facts, before = step.name, self._facts, self._records.get(step.name)
-        if name not in facts.corrected or name in (*facts.requested, *self._no_rebuild, *self._dropped):
+        if name not in facts.corrected or name in (*self._requested, *self._no_rebuild, *self._dropped):
             return None
         losses = {facts.losses.get(topic) for topic in _streams(step)}
         is_whole = Loss.DELETED not in losses and not (step.is_running and Loss.COMPACTED in losses)
@@ -406,15 +441,13 @@ class _Planner:
             obstacle = "a rebuild would join the old rows of a stream with the current rows of a table"
         else:
             return None
-        remedies = [f"--rebuild {name} to compute its results again"] if is_keyed and is_whole else []
-        if name in facts.unfit or (name in self._definitions and not (step.is_running or step.session)):
-            remedies.append(f"--drop {name} to delete its state and count only new rows")
-        else:
-            remedies.append(f"--no-rebuild {name} to keep its earlier results")
-        return StepPlan(
-            Action.STOP,
-            f"{facts.changes[name]}, but {obstacle}: continue with `magnetar run` and {', or '.join(remedies)}",
-        )
+        needs_drop = name in facts.unfit or (name in self._definitions and not (step.is_running or step.session))
+        remedies = {} if needs_drop else {NO_REBUILD: "keep its earlier results"}
+        remedies |= {REBUILD: "compute its results again"} if is_keyed and is_whole else {}
+        remedies |= {DROP: "delete its state and count only new rows"} if needs_drop else {}
+        choices = ", or ".join(f"{option} {name} to {effect}" for option, effect in remedies.items())
+        reason = f"{facts.changes[name]}, but {obstacle}: continue with `magnetar run` and {choices}"
+        return StepPlan(Action.STOP, reason, [*remedies])
 
     def _without_rebuild(self, step: EachStep | SqlStep, change: str) -> StepPlan:
         is_started = change == NEW or (
