@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import duckdb
 import pyarrow as pa
 
-from magnetar.client import EARLIEST, MagnetarError, NotAuthorized, OperationRefused, sync
+from magnetar.client import MagnetarError, NotAuthorized, OperationRefused, sync
 from magnetar.client._tooling.connections import asyncio_client_of, portal_of
 from magnetar.client._tooling.schemas import newest_schema
 from magnetar.client._tooling.values import full_topic
@@ -31,6 +31,7 @@ _ARGUMENTS = {
     "--memory": "memory=",
     "--table": "tables=",
     "--stream": "streams=",
+    "--from earliest": 'start="earliest"',
     "--from": "start=",
 }
 
@@ -38,7 +39,7 @@ _ARGUMENTS = {
 def read_table(
     topic: str,
     *,
-    start: Start = EARLIEST,
+    start: Start | None = None,
     by_key: bool | None = None,
     message_columns: bool = False,
     columns: Mapping[str, str] | None = None,
@@ -54,7 +55,8 @@ def read_table(
 
     Args:
         topic: The topic to read.
-        start: Where to start, as for a reader: EARLIEST, a time, or the first offset of each shard.
+        start: Where to start, as for a reader: EARLIEST, a time, or the first offset of each shard. The default is
+            the first message. A table whose first messages were deleted is read only with EARLIEST.
         by_key: Whether to return only the newest row of each message key, without the deleted keys. That is the
             default for a compacted or mirrored topic, whose stored history False returns.
         message_columns: Whether to add the columns `_key`, `_publish_time`, `_event_time`, `_shard` and `_offset`.
@@ -92,7 +94,7 @@ def read_table(
 def read_sql(
     query: str,
     *,
-    start: Start = EARLIEST,
+    start: Start | None = None,
     tables: Sequence[str] = (),
     streams: Sequence[str] = (),
     columns: Mapping[str, str] | None = None,
@@ -107,7 +109,7 @@ def read_sql(
 
     Args:
         query: A SELECT statement in DuckDB's dialect. Its table names refer to topics.
-        start: See `read_table`. It does not apply to tables.
+        start: See `read_table`. Tables are always read from their start.
         tables: The topics of which the query sees only the newest row of each message key, as it does by default for
             compacted and mirrored topics.
         streams: The compacted or mirrored topics of which it sees every stored row instead.

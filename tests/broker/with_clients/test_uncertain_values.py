@@ -95,11 +95,14 @@ async def test_a_running_view_notices_a_gap_in_a_shard_that_it_opens_late(client
 async def test_a_query_fails_until_the_uncertain_key_is_deleted(client, broker) -> None:
     from magnetar.pipelines import read_sql
 
-    def query() -> list[dict]:
+    def query(start=EARLIEST) -> list[dict]:
         with sync.connect(broker.address, timeout=PATIENCE_S) as blocking:
-            return read_sql("SELECT id FROM users ORDER BY n", client=blocking, tables=["users"]).to_pylist()
+            found = read_sql("SELECT id FROM users ORDER BY n", start=start, client=blocking, tables=["users"])
+            return found.to_pylist()
 
     await lose_newer_value(client, broker)
+    with pytest.raises(InvalidArgument, match='start="earliest"'):
+        await asyncio.to_thread(query, None)
     with pytest.raises(OperationRefused, match=REFUSAL):
         await asyncio.to_thread(query)
     async with client.producer(TOPIC) as producer:

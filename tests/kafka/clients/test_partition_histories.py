@@ -81,7 +81,9 @@ class Users:
     async def query(self) -> dict[str, int]:
         def run() -> list[dict]:
             with sync.connect(self.broker.address) as client:
-                return read_sql("SELECT id, n FROM users", client=client, tables=["users"]).to_pylist()
+                return read_sql(
+                    "SELECT id, n FROM users", start="earliest", client=client, tables=["users"]
+                ).to_pylist()
 
         return {row["id"]: row["n"] for row in await asyncio.to_thread(run)}
 

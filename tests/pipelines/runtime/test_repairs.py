@@ -14,8 +14,8 @@ import duckdb
 import pytest
 from cli.conftest import Magnetar
 
-from magnetar.client import EARLIEST, LATEST, DeadLetter, InvalidArgument, connect
-from magnetar.pipelines import Delta, DuckDB, Iceberg, Parquet, Pipeline
+from magnetar.client import EARLIEST, LATEST, DeadLetter, InvalidArgument, connect, sync
+from magnetar.pipelines import Delta, DuckDB, Iceberg, Parquet, Pipeline, read_table
 from magnetar.pipelines._runtime import instance, runner
 from magnetar.pipelines._runtime.runner import PipelineRun
 from magnetar.pipelines._state.changelog import PipelineLog
@@ -244,6 +244,21 @@ async def test_new_totals_of_a_topic_whose_beginning_is_gone_need_a_start(shop, 
     assert table.rows() == [("c", 2)]
     asked = await asyncio.to_thread(Magnetar(server).run, "sql", f'SELECT count(*) FROM "{shop.name}"')
     assert f"only since {datetime.now(UTC):%Y-}" in asked.err
+
+
+async def test_an_ad_hoc_query_of_a_table_whose_beginning_is_gone_needs_a_start(shop, server):
+    def read(**options):
+        with sync.connect(server) as client:
+            return read_table(shop.name, by_key=True, client=client, **options)["id"].to_pylist()
+
+    await shop.run(shop.pipeline("SELECT id FROM orders", f"{shop.name}-copy"))
+    await shop.expire()
+    async with shop.client.producer(shop.name) as producer:
+        await producer.send(b'{"id": 7}', key="7")
+    with pytest.raises(InvalidArgument, match=r'were deleted.*start="earliest"'):
+        await asyncio.to_thread(read)
+    with pytest.warns(UserWarning, match="only since"):
+        assert await asyncio.to_thread(read, start="earliest") == [7]
 
 
 @pytest.mark.parametrize(("value", "mean"), [("price", Decimal("3.666666666667")), ("price::DOUBLE", 11 / 3)])

@@ -33,7 +33,10 @@ if TYPE_CHECKING:
 
 def sql(
     query: Annotated[str, typer.Argument(help="A SELECT statement whose tables are topics, or - for standard input.")],
-    start: Annotated[str, typer.Option("--from", "-o", help="earliest, latest or an ISO 8601 time.")] = "earliest",
+    start: Annotated[
+        str | None,
+        typer.Option("--from", "-o", help="earliest, latest or an ISO 8601 time. Default: the first message."),
+    ] = None,
     follow: Annotated[bool, typer.Option("--follow", "-f", help="Keep printing results for new messages.")] = False,
     table: Annotated[
         list[str] | None,
@@ -59,7 +62,8 @@ def sql(
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
     """Runs a SQL query over the stored messages of topics, without creating a topic or a subscription."""
-    position, columns = parse_position(start, message_ids=False), dict(map(column_declaration, column or ()))
+    position = None if start is None else parse_position(start, message_ids=False)
+    columns = dict(map(column_declaration, column or ()))
     if output is Format.parquet and (follow or sys.stdout.isatty()):
         raise typer.BadParameter("--output parquet needs a redirection such as > result.parquet, and no --follow")
     if not (find_spec("duckdb") and find_spec("pyarrow")):

@@ -51,6 +51,7 @@ class QueryOptions:
     """The options of an ad hoc query.
 
     Attributes:
+        start: None reads from the start too, but refuses a table whose first messages were deleted.
         tables: The topics of which the query sees only the newest row of each key.
         streams: The topics of which it sees every stored row. Other topics are read as what they are.
         columns: DuckDB types by column name. If the query reads several topics, a name is `topic.column`.
@@ -58,7 +59,7 @@ class QueryOptions:
         report: Receives remarks for the user.
     """
 
-    start: Start = EARLIEST
+    start: Start | None = None
     tables: Sequence[str] = ()
     columns: Mapping[str, str] = field(default_factory=dict)
     skips_invalid: bool = False
@@ -296,7 +297,7 @@ def _inputs(client: sync.Client, names: Sequence[str], options: QueryOptions) ->
         raise InvalidArgument(f"--table and --stream must name different topics that the query reads (topic=`{topic}`)")
     others = {*topics.values()} - by_key - streams
     by_key |= {topic for topic in others if portal_of(client).run(is_table(asyncio_client_of(client), topic))}
-    if by_key and by_key == {*topics.values()} and parsed_position(options.start) is not EARLIEST:
+    if by_key and by_key == {*topics.values()} and parsed_position(options.start) not in (None, EARLIEST):
         raise InvalidArgument(
             "a topic that is read as a table must be read from its start: leave out --from, filter by _publish_time, "
             "or read its changes with --stream"
@@ -312,12 +313,18 @@ def _inputs(client: sync.Client, names: Sequence[str], options: QueryOptions) ->
 
 def _scan(client: sync.Client, rows: TopicRows, options: QueryOptions) -> TopicScan:
     try:
-        return TopicScan(client, rows, options.start, options.progress)
+        scan = TopicScan(client, rows, EARLIEST if options.start is None else options.start, options.progress)
     except TopicNotFound:
         remedy = "names are case-sensitive, and `magnetar topics list` shows them"
         if file := re.search(r"\.(csv|json|parquet)l?(\.gz)?$", rows.of.name):
             remedy = f"to read a file, write read_{file[1]}('{rows.of.name}')"
         raise TopicNotFound(f"the topic does not exist: {remedy} (topic=`{rows.of.topic}`)") from None
+    if rows.of.by_key and scan.begins_at is not None and parsed_position(options.start) is not EARLIEST:
+        raise InvalidArgument(
+            f"the first messages of {rows.of.topic} were deleted, so the table may lack rows: to use the remaining "
+            "ones, pass --from earliest"
+        )
+    return scan
 
 
 def _stored_name(scan: TopicScan) -> str:
