@@ -1,6 +1,5 @@
 """Finds out which input topics are tables, and makes sure that the topics for changing results are compacted."""
 
-import json
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from itertools import permutations
@@ -12,7 +11,6 @@ from magnetar.pipelines._runtime.debezium_rows import is_change_of_table
 from magnetar.pipelines._runtime.recovery.repairs import InputChanged
 from magnetar.pipelines._runtime.result_topics import IS_TABLE, described_results
 from magnetar.pipelines._runtime.rows import first_rows
-from magnetar.pipelines._state.checkpoint import StateRow
 from magnetar.pipelines._state.outbox import is_sink, last_number
 from magnetar.pipelines._state.progress import has_read, topics_read
 from magnetar.pipelines._state.step_records import step_records
@@ -54,8 +52,7 @@ class InputKinds:
 
     async def decide(self, state: PipelineState) -> None:
         """Changes the pipeline's steps, but not the state. Raises InvalidArgument if a query does not fit a table."""
-        pipeline, row = self._pipeline, state.rows(PIPELINE).get(KINDS)
-        stored = {} if row is None else json.loads(row.value)
+        pipeline, stored = self._pipeline, state.get_json(PIPELINE, KINDS, {})
         # Programs of releases up to 0.6.0 said with an argument that a stream has the changes of a table.
         former = (one for one in step_records(state).values() if one.deletes_unmatched and not one.meaning)
         stored |= {topic: True for one in former for topic in one.streams}
@@ -67,8 +64,8 @@ class InputKinds:
         pipeline._plan_with([topic for topic, kind in self._kinds.items() if kind])
 
     def note(self, state: PipelineState) -> None:
-        if self._kinds and state.rows(PIPELINE).get(KINDS) != (row := StateRow(json.dumps(self._kinds).encode())):
-            state.put(PIPELINE, KINDS, row)
+        if self._kinds:
+            state.update_json(PIPELINE, KINDS, self._kinds)
 
     @property
     def undecided(self) -> set[str]:

@@ -5,7 +5,6 @@ has all columns of its table, and the manual's connector publishes a truncation 
 `debezium_history.py` reads the positions and notices with which that connector reports everything else.
 """
 
-import json
 import re
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
@@ -18,7 +17,6 @@ from magnetar.pipelines._model.functions import InputRow, StepFailed
 from magnetar.pipelines._model.json_values import DELETIONS, object_of
 from magnetar.pipelines._model.steps import EachStep, SqlStep
 from magnetar.pipelines._runtime.debezium_history import NOTICE, Position, follow, is_heartbeat, unsent_columns
-from magnetar.pipelines._state.checkpoint import StateRow
 from magnetar.pipelines._state.progress import positions_in
 from magnetar.pipelines._state.result_columns import ResultColumns
 from magnetar.pipelines._state.store import DEBEZIUM_COLUMNS, PipelineState
@@ -110,8 +108,7 @@ class DebeziumRows:
 
     def _unsent(self, topic: str) -> set[str]:
         """Returns the columns that the last heartbeat named."""
-        stored = self._state.rows(DEBEZIUM_COLUMNS).get(f"{topic} unsent")
-        return set() if stored is None else set(json.loads(stored.value))
+        return set(self._state.get_json(DEBEZIUM_COLUMNS, f"{topic} unsent", ()))
 
     def _accept_columns(self, message: Message) -> StepFailed | None:
         topic = message.topic
@@ -131,7 +128,7 @@ class DebeziumRows:
                     f"from the query, or declare {min(new)} in columns= and read coalesce({min(new)}, {gone[0]}) "
                     f"(step=`{step.name}` topic=`{topic}`)"
                 )
-        self._state.put(DEBEZIUM_COLUMNS, topic, StateRow(json.dumps([key, fields]).encode()))
+        self._state.update_json(DEBEZIUM_COLUMNS, topic, [key, fields])
         return None
 
     def check_dead_letter(self, topic: str, reason: str) -> None:
@@ -144,25 +141,20 @@ class DebeziumRows:
             )
 
     def _known(self, topic: str) -> tuple[_KeyColumns, list[str]] | None:
-        if (stored := self._state.rows(DEBEZIUM_COLUMNS).get(topic)) is None:
-            return None
-        key, fields = json.loads(stored.value)
-        return key, fields
+        stored = self._state.get_json(DEBEZIUM_COLUMNS, topic)
+        return None if stored is None else (stored[0], stored[1])
 
     def _position(self, message: Message) -> Position | None:
         """Returns the recorded position of a message's shard, which is at least that of its last heartbeat."""
-        stored = self._state.rows(DEBEZIUM_COLUMNS).get(_shard_key(message))
-        return None if stored is None else Position(*json.loads(stored.value))
+        stored = self._state.get_json(DEBEZIUM_COLUMNS, _shard_key(message))
+        return None if stored is None else Position(*stored)
 
     def _record(self, message: Message, position: Position | None) -> None:
-        if position != self._position(message):
-            row = None if position is None else StateRow(json.dumps(position).encode())
-            self._state.put(DEBEZIUM_COLUMNS, _shard_key(message), row)
+        self._state.update_json(DEBEZIUM_COLUMNS, _shard_key(message), position)
         if is_heartbeat(message.properties):
-            published = StateRow(b"%d" % message.batch.publish_time_us)
-            self._state.put(DEBEZIUM_COLUMNS, f"{message.topic} heartbeat", published)
+            self._state.update_json(DEBEZIUM_COLUMNS, f"{message.topic} heartbeat", message.batch.publish_time_us)
         if is_notice(message) and (unsent := unsent_columns(message.properties)) != self._unsent(message.topic):
-            self._state.put(DEBEZIUM_COLUMNS, f"{message.topic} unsent", StateRow(json.dumps(sorted(unsent)).encode()))
+            self._state.update_json(DEBEZIUM_COLUMNS, f"{message.topic} unsent", sorted(unsent))
 
     def _possible_copies(self, topic: str) -> list[EachStep | SqlStep]:
         """Returns the steps that apply the deletions of a topic, or may do so once they have results."""
@@ -171,8 +163,7 @@ class DebeziumRows:
     def _may_copy(self, step: EachStep | SqlStep, topic: str) -> bool:
         if topic in self._pipeline.tables:
             return True
-        combines_rows = isinstance(step, SqlStep) and (step.is_running or step.size is not None)
-        return not combines_rows and self._columns.compares_keys(step)
+        return not (isinstance(step, SqlStep) and step.combines_rows) and self._columns.compares_keys(step)
 
     def _copies(self, topic: str) -> list[EachStep | SqlStep]:
         """Returns the steps that apply the deletions of a topic."""
@@ -251,7 +242,7 @@ def last_heartbeat_us(state: PipelineState, topic: str) -> int | None:
         return int(stored.value)
     # Earlier releases recorded only the token of a heartbeat, so the last message stands in for it.
     for shard, progress in positions_in(state, topic).items():
-        if (position := known.get(f"{topic} {shard}")) is not None and Position(*json.loads(position.value)).token:
+        if (position := state.get_json(DEBEZIUM_COLUMNS, f"{topic} {shard}")) and Position(*position).token:
             return progress.time or None
     return None
 

@@ -455,8 +455,7 @@ class PipelineInstance:
                 f"to change the position in all topics, run `magnetar pipelines reset {self._pipeline.name} --from "
                 "...`"
             )
-        if self._state.rows(PIPELINE).get("host") != (host := StateRow(socket.gethostname().encode())):
-            self._state.put(PIPELINE, "host", host)
+        self._state.update(PIPELINE, "host", StateRow(socket.gethostname().encode()))
         life, subscription = names_in(self._state, self._pipeline.name)
         self._publishing = Publishing(
             self._client, self._pipeline, f"{self._pipeline.name}.{life}", self._state, self._stack,

@@ -1,6 +1,5 @@
 """Watches the rows of mirrored tables for what their sinks must know: a changed key, and JSON documents."""
 
-import json
 from collections.abc import Sequence
 from contextlib import suppress
 
@@ -12,7 +11,6 @@ from magnetar.pipelines._model.json_values import object_of
 from magnetar.pipelines._model.result_origins import renamed_columns
 from magnetar.pipelines._model.steps import EachStep, SqlStep
 from magnetar.pipelines._model.topic_schema import Shape
-from magnetar.pipelines._state.checkpoint import StateRow
 from magnetar.pipelines._state.result_columns import ResultColumns
 from magnetar.pipelines._state.store import SOURCE_KEYS, PipelineState
 from magnetar.pipelines.pipeline import Pipeline
@@ -37,13 +35,12 @@ class MirroredRows:
         """
         if topic not in self._documents or not (names := _key_names(messages)):
             return None
-        stored, current = self._state.rows(SOURCE_KEYS).get(topic), StateRow(json.dumps(names).encode())
-        if stored == current:
+        if (stored := self._state.get_json(SOURCE_KEYS, topic)) == names:
             return None
         for step in (one for one in self._pipeline.steps if topic in one.topics):
             key = sorted(name.lower() for name in self._key_of(step, topic))
             is_copy = key and len(step.topics) == 1 and self._columns.keeps_keys(step)
-            former = json.loads(stored.value) if stored else key if is_copy else names
+            former = stored or (key if is_copy else names)
             if former != names and key in (former, names):
                 return StepFailed(
                     f"the key of the mirrored table has changed from ({', '.join(former)}) to ({', '.join(names)}), so "
@@ -51,14 +48,12 @@ class MirroredRows:
                     f"`magnetar topics compact {topic} --wait`, and give the step the new key and an empty target "
                     f"(step=`{step.name}`)"
                 )
-        self._state.put(SOURCE_KEYS, topic, current)
+        self._state.update_json(SOURCE_KEYS, topic, names)
         return None
 
     def _key_of(self, step: EachStep | SqlStep, topic: str) -> Sequence[str]:
         """Returns the columns by which a step applies the deletions of a topic."""
-        if isinstance(step, SqlStep) and (
-            step.is_running or step.every_us or topic in (one.topic for one in step.tables)
-        ):
+        if isinstance(step, SqlStep) and (step.combines_rows or topic in (one.topic for one in step.tables)):
             return [one.key for one in step.tables if one.topic == topic and one.key]
         columns = self._columns.key_columns(step)
         renamed = renamed_columns(step.query, columns) if isinstance(step, SqlStep) else {}

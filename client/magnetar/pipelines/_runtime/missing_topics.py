@@ -5,13 +5,11 @@ be a typing error or a misspelled alias, so the pipeline waits until another pro
 no result, because the pipeline needs the topic's first row anyway to infer its columns.
 """
 
-import json
 from contextlib import suppress
 
 from magnetar.client import EARLIEST, AlreadyExists, Client, SubscriptionNotFound, TopicNotFound
 from magnetar.client._tooling.admin import create_local_subscription
 from magnetar.client._tooling.schemas import newest_schema
-from magnetar.pipelines._state.checkpoint import StateRow
 from magnetar.pipelines._state.store import COLUMNS, PIPELINE, PipelineState, names_in, topics_in
 from magnetar.pipelines.pipeline import Pipeline
 
@@ -36,6 +34,5 @@ async def find_missing_topics(client: Client, pipeline: Pipeline, state: Pipelin
         except TopicNotFound:
             if topic in unknown and await newest_schema(client, topic) is None:
                 missing.append(topic)
-    if missing != awaited:
-        state.put(PIPELINE, AWAITED, StateRow(json.dumps(missing).encode()) if missing else None)
+    state.update_json(PIPELINE, AWAITED, missing or None)
     return missing

@@ -20,7 +20,7 @@ from magnetar.pipelines._state.checkpoint import StateRow
 from magnetar.pipelines._state.outbox import confirm, is_sink, results_waiting, unconfirmed
 from magnetar.pipelines._state.result_columns import ResultColumns
 from magnetar.pipelines._state.sink_tables import TableWatch, drop_pending
-from magnetar.pipelines._state.store import PIPELINE, RESULTS, UNAVAILABLE, PipelineState, targets_unavailable
+from magnetar.pipelines._state.store import PIPELINE, RESULTS, UNAVAILABLE, PipelineState
 from magnetar.pipelines.pipeline import Pipeline
 
 PUBLISHED_BYTES = 16 << 20
@@ -144,8 +144,7 @@ class Publishing:
         for writer in self._sinks:
             writer.note_arrivals()
         unavailable = [writer.sink.name for writer in self._sinks if writer.is_unavailable]
-        if unavailable != targets_unavailable(self._state):
-            self._state.put(PIPELINE, UNAVAILABLE, StateRow(json.dumps(unavailable).encode()) if unavailable else None)
+        self._state.update_json(PIPELINE, UNAVAILABLE, unavailable or None)
 
     async def arrived(self) -> None:
         """Waits until the topics have stored all results that were sent. Raises the errors of `note_arrivals`."""

@@ -3,7 +3,7 @@
 import json
 import re
 from collections import deque
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from hashlib import sha256
 
@@ -112,10 +112,8 @@ async def drop_topics(client: Client, pipeline: Pipeline, state: PipelineState, 
         for space in spaces:
             if _topic_of(space) == topic:
                 _forget(state, space)
-        if topic in state.rows(COLUMNS):
-            state.put(COLUMNS, topic, None)
-        if SEEN + topic in state.rows(PIPELINE):
-            state.put(PIPELINE, SEEN + topic, None)
+        state.update(COLUMNS, topic, None)
+        state.update(PIPELINE, SEEN + topic, None)
 
 
 def _topic_of(space: str) -> str:
@@ -124,12 +122,14 @@ def _topic_of(space: str) -> str:
 
 async def note_topics(client: Client, pipeline: Pipeline, state: PipelineState, report: Callable[[str], None]) -> None:
     """Records in the state which topics the pipeline reads from now on."""
-    _note(state, "topics", [*pipeline.topics, *await _topics_without_step(client, pipeline, state, report)])
+    state.update_json(
+        PIPELINE, "topics", [*pipeline.topics, *await _topics_without_step(client, pipeline, state, report)]
+    )
 
 
 def note_steps(pipeline: Pipeline, state: PipelineState) -> None:
     """Records what each step reads and writes, for the commands that read only the summary of the state."""
-    _note(state, PROGRAM, [[step.name, [*step.topics], step.target] for step in pipeline.steps])
+    state.update_json(PIPELINE, PROGRAM, [[step.name, [*step.topics], step.target] for step in pipeline.steps])
 
 
 def note_tables(pipeline: Pipeline, state: PipelineState) -> None:
@@ -138,12 +138,7 @@ def note_tables(pipeline: Pipeline, state: PipelineState) -> None:
     # Keep the tables that no query reads now in the list, because they may be added back. Their stored rows stay valid
     # unless the topic is read as a stream in the meantime.
     former = [topic for topic in known if topic not in pipeline.topics and has_read(state, topic)]
-    _note(state, "tables", [*pipeline.tables, *former])
-
-
-def _note(state: PipelineState, key: str, items: Sequence[object]) -> None:
-    if state.rows(PIPELINE).get(key) != (row := StateRow(json.dumps(items).encode())):
-        state.put(PIPELINE, key, row)
+    state.update_json(PIPELINE, "tables", [*pipeline.tables, *former])
 
 
 async def _topics_without_step(

@@ -457,7 +457,7 @@ class StepsOfRun:
     def _count(self, what: str, number: int) -> None:
         if number:
             self._counts[what] += number
-            self._state.put(COUNTS, what, StateRow(str(counted(self._state, what) + number).encode()))
+            self._state.update_json(COUNTS, what, counted(self._state, what) + number)
 
     # --- running queries ---
 

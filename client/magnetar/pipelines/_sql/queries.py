@@ -504,8 +504,7 @@ class Queries:
         known, self._columns[topic] = self._columns.get(topic), columns
         if known == columns:
             return
-        if self._state.rows(COLUMNS).get(topic) != (row := StateRow(columns.encode())):
-            self._state.put(COLUMNS, topic, row)
+        self._state.update(COLUMNS, topic, StateRow(columns.encode()))
         if known is not None and (known.types, known.shape) == (columns.types, columns.shape):
             return
         self._row_numbers, self._shared_numbers = {}, {}

@@ -11,5 +11,4 @@ DEAD_LETTERS, LATE_ROWS, MISSING_ROWS = "dead_letters", "late_rows", "missing_ro
 
 def counted(state: PipelineState, what: str) -> int:
     """Returns a counter's total since the pipeline first started."""
-    row = state.rows(COUNTS).get(what)
-    return 0 if row is None else int(row.value)
+    return int(state.get_json(COUNTS, what, 0))

@@ -8,7 +8,6 @@ Pure: this module does no I/O.
 import json
 from collections.abc import Collection, Iterator
 
-from magnetar.pipelines._state.checkpoint import StateRow
 from magnetar.pipelines._state.store import DEFERRED, PipelineState
 
 Offsets = list[list[int]]
@@ -72,9 +71,8 @@ def _all(state: PipelineState) -> Iterator[tuple[str, str, int, Offsets]]:
 
 
 def _of_shard(state: PipelineState, step: str, topic: str, shard: int) -> Offsets:
-    row = state.rows(DEFERRED).get(json.dumps([step, topic, shard]))
-    return [] if row is None else json.loads(row.value)
+    return list(state.get_json(DEFERRED, json.dumps([step, topic, shard]), []))
 
 
 def _put(state: PipelineState, step: str, topic: str, shard: int, offsets: Offsets) -> None:
-    state.put(DEFERRED, json.dumps([step, topic, shard]), StateRow(json.dumps(offsets).encode()) if offsets else None)
+    state.update_json(DEFERRED, json.dumps([step, topic, shard]), offsets or None)

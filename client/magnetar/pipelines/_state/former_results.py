@@ -60,8 +60,7 @@ def published_digests(stored: str) -> dict[str, str]:
 
 def set_targets(state: PipelineState, kind: str, targets: Iterable[str]) -> None:
     """Stores the list SWEEPS or STAGED_TARGETS."""
-    if (listed := sorted({*targets})) != topics_in(state, kind):
-        state.put(PIPELINE, kind, StateRow(json.dumps(listed).encode()) if listed else None)
+    state.update_json(PIPELINE, kind, sorted({*targets}) or None)
 
 
 def emptied(state: PipelineState, spaces: Iterable[str]) -> Work:
@@ -84,10 +83,9 @@ def remove_former_key(state: PipelineState, target: str, key: str) -> None:
 
 def retired(state: PipelineState, prefix: str) -> Work:
     """Deletes the state of a running query, whose spaces have this prefix. Its published keys become former keys."""
-    if (definition := state.rows(f"{prefix}step").get("definition")) is not None:
-        target = json.loads(definition.value)["target"]
+    if (definition := state.get_json(f"{prefix}step", "definition")) is not None:
         for key in _published_keys(state, prefix):
-            add_former_key(state, target, key)
+            add_former_key(state, definition["target"], key)
             yield ROW_BYTES + 2 * len(key)
         state.put(f"{prefix}step", "definition", None)  # Without its definition, the remaining state counts as empty.
     yield from emptied(state, [space for space in state.spaces if space.startswith(prefix)])

@@ -48,8 +48,7 @@ def add_results(state: PipelineState, target: str, results: Sequence[StepResult]
 
 def last_number(state: PipelineState, target: str) -> int:
     """Returns the number of the last result for a target, or 0 if there has been none."""
-    row = state.rows(TARGETS).get(target)
-    return 0 if row is None else json.loads(row.value)
+    return int(state.get_json(TARGETS, target, 0))
 
 
 def set_last_number(state: PipelineState, target: str, number: int) -> None:

@@ -124,17 +124,14 @@ class ResultColumns:
 
     def documents(self, target: str) -> list[str]:
         """Returns the fields of a sink's results whose text is that of JSON documents."""
-        row = self._state.rows(DOCUMENT_COLUMNS).get(target)
-        return [] if row is None else list(json.loads(row.value))
+        return list(self._state.get_json(DOCUMENT_COLUMNS, target, []))
 
     def retyped(self, target: str) -> list[str]:
         """Returns the fields of a sink's results whose decimal columns become floating-point."""
-        row = self._state.rows(RETYPED_COLUMNS).get(target)
-        return [] if row is None else list(json.loads(row.value))
+        return list(self._state.get_json(RETYPED_COLUMNS, target, []))
 
     def _note_retyped(self, target: str, names: Collection[str]) -> None:
-        if (listed := sorted({*names})) != self.retyped(target):
-            self._state.put(RETYPED_COLUMNS, target, StateRow(json.dumps(listed).encode()) if listed else None)
+        self._state.update_json(RETYPED_COLUMNS, target, sorted({*names}) or None)
 
     def _may_retype(self, target: str, name: str) -> bool:
         """Returns whether a decimal column is one that the pipeline created, and whose values a rebuild replaces."""
@@ -149,7 +146,7 @@ class ResultColumns:
 
     def note_documents(self, target: str, names: Collection[str]) -> None:
         if target in self._sinks and not {*names} <= (known := {*self.documents(target)}):
-            self._state.put(DOCUMENT_COLUMNS, target, StateRow(json.dumps(sorted(known.union(names))).encode()))
+            self._state.update_json(DOCUMENT_COLUMNS, target, sorted(known.union(names)))
 
     def note_types(self, step: EachStep, results: Sequence[Mapping[str, Any]]) -> None:
         """Records the types and the number of the results that a function has for one row, if they go to a topic."""
@@ -200,8 +197,7 @@ class ResultColumns:
 
     def use_table(self, target: str, columns: Sequence[Column]) -> None:
         """Checks the following results against the columns that the user or another pipeline created or changed."""
-        row = self._state.rows(TABLE_COLUMNS).get(target)
-        listed = [] if row is None else json.loads(row.value)
+        listed = self._state.get_json(TABLE_COLUMNS, target, [])
         types, table = dict(self.types(target)), dict[str, Column]()
         names = {name.lower(): name for name in types}
         counts = Counter(column.name.lower() for column in columns)
@@ -222,7 +218,7 @@ class ResultColumns:
         decimals = {column.name.lower() for column in columns if pa.types.is_decimal(column.type)}
         self._note_retyped(target, [name for name in self.retyped(target) if name.lower() in decimals])
         if sorted(table) != listed:
-            self._state.put(TABLE_COLUMNS, target, StateRow(json.dumps(sorted(table)).encode()))
+            self._state.update_json(TABLE_COLUMNS, target, sorted(table))
         if types:
             self._keep(target, types)
 
@@ -384,7 +380,7 @@ class ResultColumns:
                 if not is_declared and (column := self._table_column(target, name)) and not column.nullable:
                     expect_field(self._state, target, name)
             self._types[target] = types
-            self._state.put(RESULT_COLUMNS, target, StateRow(json.dumps(types).encode()))
+            self._state.update_json(RESULT_COLUMNS, target, types)
 
     # --- keys and deletions ---
 

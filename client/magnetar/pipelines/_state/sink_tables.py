@@ -110,8 +110,7 @@ def drop_pending(state: PipelineState, sink: str) -> None:
 
 
 def _number(state: PipelineState, key: str) -> int:
-    row = state.rows(FILLED_AFTER).get(key)
-    return 0 if row is None else int(row.value)
+    return int(state.get_json(FILLED_AFTER, key, 0))
 
 
 def _put_number(state: PipelineState, key: str, number: int) -> None:

@@ -34,6 +34,7 @@ import heapq
 import json
 from collections import Counter, OrderedDict, deque
 from collections.abc import Iterator, Mapping, MutableMapping, Sequence
+from typing import Any
 
 from magnetar.pipelines._state.checkpoint import Change, StateRow
 from magnetar.pipelines._state.spill_file import RowsInFile, StateFile, StateFull
@@ -173,6 +174,19 @@ class PipelineState:
             )
         if not self._is_temporary:
             self._changed[space, key] = None
+
+    def update(self, space: str, key: str, row: StateRow | None) -> None:
+        """Like `put`, but leaves an equal row alone, so that it causes no commit."""
+        if self.rows(space).get(key) != row:
+            self.put(space, key, row)
+
+    def get_json(self, space: str, key: str, default: Any = None) -> Any:
+        row = self.rows(space).get(key)
+        return default if row is None else json.loads(row.value)
+
+    def update_json(self, space: str, key: str, value: object) -> None:
+        """Like `update`, for a value that is stored as JSON."""
+        self.update(space, key, None if value is None else StateRow(json.dumps(value).encode()))
 
     def take_changes(self) -> list[Change]:
         """Returns and clears the changes for the next commit.
@@ -315,11 +329,9 @@ def names_in(state: PipelineState, pipeline: str) -> tuple[str, str]:
 
 def topics_in(state: PipelineState, kind: str = "topics") -> list[str]:
     """Returns the topics that the pipeline read at its last start, or only the tables if `kind` is `tables`."""
-    row = state.rows(PIPELINE).get(kind)
-    return [] if row is None else json.loads(row.value)
+    return list(state.get_json(PIPELINE, kind, []))
 
 
 def targets_unavailable(state: PipelineState) -> list[str]:
     """Returns the sinks that the instance could not reach at its last commit."""
-    row = state.rows(PIPELINE).get(UNAVAILABLE)
-    return [] if row is None else json.loads(row.value)
+    return topics_in(state, UNAVAILABLE)

@@ -37,12 +37,12 @@ def stored_beginnings(state: PipelineState, step: str) -> bytes | None:
 
 
 def needed_row(state: PipelineState, step: str, shard: int) -> NeededRow | None:
-    row = state.rows(WINDOWS + step).get(str(shard))
-    return None if row is None else NeededRow(*json.loads(row.value))
+    row = state.get_json(WINDOWS + step, str(shard))
+    return None if row is None else NeededRow(*row)
 
 
 def put_needed_row(state: PipelineState, step: str, shard: int, row: NeededRow | None) -> None:
-    state.put(WINDOWS + step, str(shard), None if row is None else StateRow(json.dumps(row).encode()))
+    state.update_json(WINDOWS + step, str(shard), row)
 
 
 def put_windows(state: PipelineState, step: str, closed_us: int, begins: str, needed: Mapping[int, NeededRow]) -> None:
@@ -55,9 +55,7 @@ def forget_windows(state: PipelineState, step: str) -> None:
 
 
 def _replace(state: PipelineState, step: str, rows: Mapping[str, str]) -> None:
-    stored = state.rows(WINDOWS + step)
     for key, value in rows.items():
-        if key not in stored or stored[key].value != value.encode():
-            state.put(WINDOWS + step, key, StateRow(value.encode()))
-    for key in stored.keys() - rows.keys():
+        state.update(WINDOWS + step, key, StateRow(value.encode()))
+    for key in state.rows(WINDOWS + step).keys() - rows.keys():
         state.put(WINDOWS + step, key, None)

@@ -4,7 +4,6 @@ The console uses this module too, so listing and describing must work without py
 """
 
 import asyncio
-import json
 import secrets
 from contextlib import suppress
 from dataclasses import dataclass
@@ -155,8 +154,7 @@ async def subscriptions_of(client: Client, name: str) -> list[tuple[str, str]]:
 
 
 def _steps(state: PipelineState) -> tuple[tuple[str, tuple[str, ...], str | None], ...]:
-    row = state.rows(PIPELINE).get(PROGRAM)
-    return () if row is None else tuple((name, tuple(reads), target) for name, reads, target in json.loads(row.value))
+    return tuple((name, tuple(reads), target) for name, reads, target in state.get_json(PIPELINE, PROGRAM, ()))
 
 
 async def reset_pipeline(

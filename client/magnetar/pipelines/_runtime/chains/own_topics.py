@@ -4,13 +4,11 @@ After a reset, the steps publish their results again. A later step that reads su
 result twice if it also started at the position of the reset. That step therefore starts after the former results.
 """
 
-import json
 from contextlib import suppress
 
 from magnetar.client import LATEST, AlreadyExists, Client, SubscriptionNotFound, TopicNotFound
 from magnetar.client._tooling.admin import create_local_subscription
 from magnetar.pipelines._runtime.publishing import Publishing
-from magnetar.pipelines._state.checkpoint import StateRow
 from magnetar.pipelines._state.store import PIPELINE, RESET_FROM, PipelineState, generation_in, names_in
 from magnetar.pipelines.pipeline import Pipeline
 
@@ -23,7 +21,7 @@ async def skip_former_results(client: Client, pipeline: Pipeline, state: Pipelin
 
     The caller must commit before it processes any row. Otherwise, the next start would skip new results too.
     """
-    former, current = state.rows(PIPELINE).get(READS_RESULTS), StateRow(json.dumps(generation_in(state)).encode())
+    former, current = state.get_json(PIPELINE, READS_RESULTS), generation_in(state)
     if former == current or not pipeline._own_topics:
         return
     if former is not None or RESET_FROM in state.rows(PIPELINE):
@@ -35,4 +33,4 @@ async def skip_former_results(client: Client, pipeline: Pipeline, state: Pipelin
                 await create_local_subscription(client, topic, subscription, LATEST)
             with suppress(TopicNotFound, SubscriptionNotFound):
                 await client.admin.subscriptions.seek(topic, subscription, LATEST)
-    state.put(PIPELINE, READS_RESULTS, current)
+    state.update_json(PIPELINE, READS_RESULTS, current)

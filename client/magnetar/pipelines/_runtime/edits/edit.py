@@ -285,8 +285,7 @@ class Edit:
         )
         rows = {step.name: record_of(self._pipeline, step).encode() for step in self._pipeline.steps}
         for name in sorted({*rows, *state.rows(STEPS)}):
-            if state.rows(STEPS).get(name) != rows.get(name):
-                state.put(STEPS, name, rows.get(name))
+            state.update(STEPS, name, rows.get(name))
         if (reset := state.rows(PIPELINE).get(RESET_FROM)) is not None:
             state.put(PIPELINE, RESET_FROM, None)
             state.put(PIPELINE, LAST_RESET, reset)
@@ -318,8 +317,7 @@ class Edit:
             return
         for space in (COLUMNS, TABLE_KEYS, *(f"{RUNNING}{name}/step" for name in self.rebuilt)):
             for key, row in built.rows(space).items():
-                if state.rows(space).get(key) != row:
-                    state.put(space, key, row)
+                state.update(space, key, row)
         for sink in self.replaced_sinks:
             withdraw_rows(state, sink)
         former.set_targets(state, STAGED_TARGETS, rebuild.targets)

@@ -6,7 +6,6 @@ column that has its value in all first rows. A topic that receives the results o
 Pure: this module does no I/O.
 """
 
-import json
 from collections.abc import Sequence
 from contextlib import suppress
 from itertools import chain, islice
@@ -14,20 +13,18 @@ from itertools import chain, islice
 from magnetar.pipelines._model.deletions import has_key
 from magnetar.pipelines._model.functions import InputRow
 from magnetar.pipelines._model.json_values import key_text, object_of
-from magnetar.pipelines._state.checkpoint import StateRow
 from magnetar.pipelines._state.store import TABLE_KEYS, TABLES, PipelineState
 from magnetar.pipelines.pipeline import SAMPLE_ROWS
 
 
 def table_key(state: PipelineState, topic: str) -> list[str] | None:
     """Returns the key columns of a table. The list is empty if no columns are its key, and None if that is unknown."""
-    row = state.rows(TABLE_KEYS).get(topic)
-    return None if row is None else list(json.loads(row.value))
+    found = state.get_json(TABLE_KEYS, topic)
+    return None if found is None else list(found)
 
 
 def set_table_key(state: PipelineState, topic: str, columns: Sequence[str]) -> None:
-    if table_key(state, topic) != list(columns):
-        state.put(TABLE_KEYS, topic, StateRow(json.dumps(list(columns)).encode()))
+    state.update_json(TABLE_KEYS, topic, list(columns))
 
 
 def learn_table_key(
