@@ -6,7 +6,7 @@ The scan uses readers instead of subscriptions, so the cluster stores no state f
 from collections.abc import Callable, Coroutine, Generator, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
-from typing import Any, TypeVar
+from typing import Any
 
 import pyarrow as pa
 
@@ -37,8 +37,6 @@ from magnetar.pipelines._runtime.samples import registered_columns, result_types
 from magnetar.pipelines._runtime.topic_schemas import TopicSchemas
 from magnetar.pipelines._state.processed_rows import has_lost_beginning
 from magnetar.pipelines.pipeline import SAMPLE_ROWS
-
-T = TypeVar("T")
 
 GROUP_ROWS_MAX = 10_000
 GROUP_BYTES = 4 << 20
@@ -78,7 +76,7 @@ class TopicScan:
         self.begins_at: datetime | None = None
         self._run(self._learn(shards))
 
-    def _run(self, work: Coroutine[Any, Any, T]) -> T:
+    def _run[T](self, work: Coroutine[Any, Any, T]) -> T:
         return self._portal.run(work)
 
     async def _learn(self, shards: Sequence[ShardDescription]) -> None:

@@ -45,6 +45,10 @@ class EachStep:
     def topics(self) -> list[str]:
         return [self.topic]
 
+    @property
+    def stream_topics(self) -> list[str]:
+        return [self.topic]
+
 
 @dataclass(frozen=True, slots=True)
 class StreamInput:
@@ -160,3 +164,7 @@ class SqlStep:
     @property
     def topics(self) -> list[str]:
         return [one.topic for one in self.inputs]
+
+    @property
+    def stream_topics(self) -> list[str]:
+        return [one.topic for one in self.streams]

@@ -93,8 +93,7 @@ async def unfit_targets(client: Client, pipeline: Pipeline, state: PipelineState
     found = await _unordered_deletions(client, pipeline, state)
     for topic in {*_changing_targets(pipeline)} - await compacted(client, _changing_targets(pipeline)):
         with suppress(NotAuthorized, TopicNotFound):
-            shards = (await client.admin.topics.describe(topic)).shards
-            if any(one.end_offset > one.start_offset or not one.end_known for one in shards):
+            if await may_have_messages(client, topic):
                 writers = (step for step in pipeline.queries if step.is_changing and step.target == topic)
                 found[next(writers).name] = needs_compaction(topic)
     return found
@@ -114,15 +113,14 @@ async def _unordered_deletions(client: Client, pipeline: Pipeline, state: Pipeli
             continue
         if is_changing or await _reads_changes(client, pipeline, other):
             found[step.name] = (
-                f"the step passes on the deletions of a table, which would remove a key that has moved to {other.name}: "
-                f"write to a new topic, declare it with table(), and copy it to {step.target} with a query"
+                f"the step passes on the deletions of a table, which would remove a key that has moved to "
+                f"{other.name}: write to a new topic, declare it with table(), and let a query copy it to {step.target}"
             )
     return found
 
 
 async def _reads_changes(client: Client, pipeline: Pipeline, step: EachStep | SqlStep) -> bool:
-    streams = step.topics if isinstance(step, EachStep) else [one.topic for one in step.streams]
-    return any(map(pipeline._has_changes, streams)) or bool(await compacted(client, streams))
+    return any(map(pipeline._has_changes, step.stream_topics)) or bool(await compacted(client, step.stream_topics))
 
 
 def _changing_targets(pipeline: Pipeline) -> list[str]:
@@ -150,6 +148,11 @@ async def create_targets(
             await client.admin.topics.policy(topic, cleanup="compact")
         if not await compacted(client, [topic]):
             raise InvalidArgument(needs_compaction(topic))
+
+
+async def may_have_messages(client: Client, topic: str) -> bool:
+    shards = (await client.admin.topics.describe(topic)).shards
+    return any(one.end_offset > one.start_offset or not one.end_known for one in shards)
 
 
 async def _is_missing(client: Client, topic: str) -> bool:

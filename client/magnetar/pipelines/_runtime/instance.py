@@ -16,7 +16,6 @@ import socket
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AsyncExitStack, suppress
-from typing import TypeVar
 
 from magnetar.client import EARLIEST, Client, MagnetarError, Message, RetriableError
 from magnetar.client._tooling.consumers import core_of
@@ -101,8 +100,6 @@ DEAD_LETTERS_S = 60.0
 
 AHEAD_S = 60.0
 """A warning is printed if rows are more than this far ahead of this machine's clock."""
-
-T = TypeVar("T")
 
 
 class PipelineInstance:
@@ -519,7 +516,7 @@ class PipelineInstance:
                 await self._finish()
                 raise failure
 
-    async def _in_thread(self, work: Callable[..., T], *arguments: object) -> T:
+    async def _in_thread[T](self, work: Callable[..., T], *arguments: object) -> T:
         """Runs `work` in a thread, so that a slow function does not make connections unresponsive.
 
         Before StepFailed propagates, earlier results are delivered. Those results are committed, whereas the changes of

@@ -19,8 +19,14 @@ class RunCollector(Collector):
 
     def collect(self) -> Iterator[Metric]:
         statistics = self._statistics()
-        yield from self._health(statistics)
-        yield from self._progress(statistics)
+        for family, name, text, value in _values(statistics):
+            metric = family(f"magnetar_pipeline_{name}", text, labels=["pipeline"])
+            if value is not None:
+                metric.add_metric([self._pipeline], float(value))
+            yield metric
+        commits = SummaryMetricFamily("magnetar_pipeline_commit_seconds", "Duration of commits", labels=["pipeline"])
+        commits.add_metric([self._pipeline], count_value=statistics.commits, sum_value=statistics.commits_s)
+        yield commits
         yield from self._inputs(statistics)
 
     def _inputs(self, statistics: RunStatistics) -> Iterator[Metric]:
@@ -34,57 +40,25 @@ class RunCollector(Collector):
                 gauge.add_metric([self._pipeline, topic], float(value))
             yield gauge
 
-    def _health(self, statistics: RunStatistics) -> Iterator[Metric]:
-        received_at = statistics.received_at
-        for name, text, value in (
-            ("active", "Whether this process is the active instance", statistics.role is Role.ACTIVE),
-            ("standby", "Whether this process is on standby", statistics.role is Role.STANDBY),
-            ("unavailable_targets", "Tables that cannot be written to", statistics.unavailable_targets),
-            (
-                "busy_seconds",
-                "Time since the active instance last looked for new rows",
-                0.0 if received_at is None else time.monotonic() - received_at,
-            ),
-        ):
-            gauge = GaugeMetricFamily(f"magnetar_pipeline_{name}", text, labels=["pipeline"])
-            gauge.add_metric([self._pipeline], float(value))
-            yield gauge
 
-    def _progress(self, statistics: RunStatistics) -> Iterator[Metric]:
-        labels = ["pipeline"]
-        rows = CounterMetricFamily("magnetar_pipeline_rows", "Rows handled", labels=labels)
-        results = CounterMetricFamily("magnetar_pipeline_results", "Results returned by functions", labels=labels)
-        starts = CounterMetricFamily("magnetar_pipeline_starts", "Times the state was loaded", labels=labels)
-        pending = GaugeMetricFamily(
-            "magnetar_pipeline_pending_results", "Results not yet written to a table", labels=labels
-        )
-        dead = CounterMetricFamily("magnetar_pipeline_dead_letters", "Rows that became dead letters", labels=labels)
-        late = CounterMetricFamily(
-            "magnetar_pipeline_late_rows", "Rows that arrived after their windows closed", labels=labels
-        )
-        missing = CounterMetricFamily(
-            "magnetar_pipeline_missing_rows", "Rows deleted before the pipeline read them", labels=labels
-        )
-        size = GaugeMetricFamily("magnetar_pipeline_state_bytes", "Size of the state", labels=labels)
-        behind = GaugeMetricFamily(
-            "magnetar_pipeline_lag_messages", "Messages that the pipeline has not processed yet", labels=labels
-        )
-        closed = GaugeMetricFamily(
-            "magnetar_pipeline_event_time_seconds", "Time up to which windows have closed", labels=labels
-        )
-        commits = SummaryMetricFamily("magnetar_pipeline_commit_seconds", "Duration of commits", labels=labels)
-        of_run = [self._pipeline]
-        rows.add_metric(of_run, statistics.counts[ROWS])
-        results.add_metric(of_run, statistics.counts[RESULTS])
-        starts.add_metric(of_run, statistics.starts)
-        pending.add_metric(of_run, statistics.pending_results)
-        dead.add_metric(of_run, statistics.counts[DEAD_LETTERS])
-        late.add_metric(of_run, statistics.counts[LATE_ROWS])
-        missing.add_metric(of_run, statistics.counts[MISSING_ROWS])
-        size.add_metric(of_run, statistics.state_bytes)
-        if (lag := statistics.behind) is not None:
-            behind.add_metric(of_run, lag)
-        if statistics.event_time is not None:
-            closed.add_metric(of_run, statistics.event_time.timestamp())
-        commits.add_metric(of_run, count_value=statistics.commits, sum_value=statistics.commits_s)
-        yield from (rows, results, starts, dead, late, missing, pending, size, behind, closed, commits)
+def _values(run: RunStatistics) -> list[tuple[type[CounterMetricFamily | GaugeMetricFamily], str, str, float | None]]:
+    """Returns the kind, name, help text and value of each simple metric. An unknown value is None."""
+    counter, gauge = CounterMetricFamily, GaugeMetricFamily
+    busy_s = 0.0 if run.received_at is None else time.monotonic() - run.received_at
+    closed_at = None if run.event_time is None else run.event_time.timestamp()
+    return [
+        (gauge, "active", "Whether this process is the active instance", run.role is Role.ACTIVE),
+        (gauge, "standby", "Whether this process is on standby", run.role is Role.STANDBY),
+        (gauge, "unavailable_targets", "Tables that cannot be written to", run.unavailable_targets),
+        (gauge, "busy_seconds", "Time since the active instance last looked for new rows", busy_s),
+        (counter, "rows", "Rows handled", run.counts[ROWS]),
+        (counter, "results", "Results returned by functions", run.counts[RESULTS]),
+        (counter, "starts", "Times the state was loaded", run.starts),
+        (counter, "dead_letters", "Rows that became dead letters", run.counts[DEAD_LETTERS]),
+        (counter, "late_rows", "Rows that arrived after their windows closed", run.counts[LATE_ROWS]),
+        (counter, "missing_rows", "Rows deleted before the pipeline read them", run.counts[MISSING_ROWS]),
+        (gauge, "pending_results", "Results not yet written to a table", run.pending_results),
+        (gauge, "state_bytes", "Size of the state", run.state_bytes),
+        (gauge, "lag_messages", "Messages that the pipeline has not processed yet", run.behind),
+        (gauge, "event_time_seconds", "Time up to which windows have closed", closed_at),
+    ]

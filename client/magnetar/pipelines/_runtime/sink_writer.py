@@ -15,7 +15,6 @@ import random
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from datetime import UTC, datetime
-from typing import TypeVar
 
 import pyarrow as pa
 
@@ -55,8 +54,6 @@ REPORT_S = 60.0
 
 SINK = "dead-letter.sink"
 """The property of a dead letter that names the sink that rejected it. Its payload is the result, not the input row."""
-
-_T = TypeVar("_T")
 
 
 def dead_letter_topic(pipeline: Pipeline, target: str) -> str | None:
@@ -375,9 +372,9 @@ class SinkWriter:
         self._removed -= {*table.column_names}
         return marked_as_retyped(table, self._retyped)
 
-    async def _read(
-        self, read: Callable[[str], _T], when_unavailable: Callable[[], Awaitable[None]] | None = None
-    ) -> _T | None:
+    async def _read[T](
+        self, read: Callable[[str], T], when_unavailable: Callable[[], Awaitable[None]] | None = None
+    ) -> T | None:
         """Calls a method that reads the target. Returns None if the pipeline stops while the target is unavailable."""
         while True:
             try:

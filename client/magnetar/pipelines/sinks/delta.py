@@ -18,14 +18,14 @@ from urllib.request import url2pathname
 import pyarrow as pa
 
 from magnetar.client.errors import InvalidArgument
-from magnetar.pipelines.sinks import LAKE_PAUSE_S, Conflict, RowsRejected, SinkRejected, SinkUnavailable, checked_key
+from magnetar.pipelines.sinks import LAKE_PAUSE_S, RowsRejected, SinkRejected, SinkUnavailable, checked_key
 from magnetar.pipelines.sinks.column_types import INTERVAL, TIME, Column, columns_of, needed_columns, schema_of
 from magnetar.pipelines.sinks.contents import Contents, observe
 from magnetar.pipelines.sinks.fitting import Changes, changes_of, key_values
 from magnetar.pipelines.sinks.kept_columns import check_not_kept, checked_replace, mark_of, replaced_columns
 from magnetar.pipelines.sinks.lake_widening import OWN_TABLE, wider_types, with_full_precision, with_widening
 from magnetar.pipelines.sinks.local_files import sync_files
-from magnetar.pipelines.sinks.messages import conflict, missing_library, one_line
+from magnetar.pipelines.sinks.messages import conflict, missing_library, one_line, translated
 from magnetar.pipelines.sinks.new_fields import adding_fields
 from magnetar.pipelines.sinks.sql import quoted, quoted_list
 from magnetar.pipelines.sinks.values import to_text
@@ -90,35 +90,29 @@ class Delta:
 
     def last(self, writer: str) -> int:
         """Returns the number of the writer's last stored result, or 0. See `Sink.last`."""
-        try:
+        with translated(self._failure):
             table = self._table()
             if table is None:
                 return 0
             _sync(table, table.version())  # An earlier instance may have been killed right after its commit.
             return self._number(table, writer)
-        except Exception as error:
-            raise self._failure(error) from error
 
     def columns(self, writer: str) -> list[Column]:
         """Returns the columns of the table, or an empty list if it does not exist. See `Sink`."""
-        try:
+        with translated(self._failure):
             table = self._table()
             if table is None:
                 return []
             _check_features(table)
             return _columns(table)
-        except Exception as error:
-            raise self._failure(error) from error
 
     def _contents(self, writer: str) -> Contents:
-        try:
+        with translated(self._failure):
             return _contents_of(self._table())
-        except Exception as error:
-            raise self._failure(error) from error
 
     def write(self, writer: str, after: int, last: int, rows: pa.Table, deleted: Sequence[bool] | None = None) -> None:
         """Stores the rows, the deletions and the result number in one commit. See `Sink.write`."""
-        try:
+        with translated(self._failure):
             observe(partial(_contents_of, found := self._table()))
             table = found or self._created(rows.schema)
             if self._number(table, writer) != after:
@@ -135,8 +129,6 @@ class Delta:
                     self._check_evolution(table, new[0])
                 _commit(table, changes, writer, last, marks, evolves=bool(new))
             _sync(table, table.version())
-        except Exception as error:
-            raise self._failure(error) from error
 
     def _check_evolution(self, table: DeltaTable, column: str) -> None:
         if table.metadata().configuration.get("delta.columnMapping.mode", "none") != "none":
@@ -205,8 +197,6 @@ class Delta:
 
     def _failure(self, error: Exception) -> Exception:
         """Maps any exception to a sink error. The library raises plain exceptions as well as its own types."""
-        if isinstance(error, (Conflict, SinkRejected)):
-            return error
         from deltalake.exceptions import CommitFailedError, DeltaError, DeltaProtocolError, SchemaMismatchError
 
         match error:

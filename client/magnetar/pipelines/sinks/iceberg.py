@@ -15,13 +15,13 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from magnetar.client.errors import InvalidArgument
-from magnetar.pipelines.sinks import LAKE_PAUSE_S, Conflict, SinkRejected, SinkUnavailable, checked_key
+from magnetar.pipelines.sinks import LAKE_PAUSE_S, SinkRejected, SinkUnavailable, checked_key
 from magnetar.pipelines.sinks.column_types import INTERVAL, Column, columns_of, needed_columns, schema_of, storage_type
 from magnetar.pipelines.sinks.contents import Contents, observe
 from magnetar.pipelines.sinks.fitting import Changes, changes_of, key_values
 from magnetar.pipelines.sinks.lake_widening import OWN_TABLE, keeps_values, wider_types, with_widening
 from magnetar.pipelines.sinks.local_files import sync_files
-from magnetar.pipelines.sinks.messages import conflict, missing_library, one_line
+from magnetar.pipelines.sinks.messages import conflict, missing_library, one_line, translated
 from magnetar.pipelines.sinks.new_fields import adding_fields
 
 if TYPE_CHECKING:
@@ -75,29 +75,23 @@ class Iceberg:
 
     def last(self, writer: str) -> int:
         """Returns the number of the writer's last stored result, or 0. See `Sink.last`."""
-        try:
+        with translated(self._failure):
             table = self._loaded()
             return 0 if table is None else _number(table, writer)
-        except Exception as error:
-            raise self._failure(error) from error
 
     def columns(self, writer: str) -> list[Column]:
         """Returns the columns of the table, or an empty list if it does not exist. See `Sink`."""
-        try:
+        with translated(self._failure):
             table = self._loaded()
             return [] if table is None else _columns(table)
-        except Exception as error:
-            raise self._failure(error) from error
 
     def _contents(self, writer: str) -> Contents:
-        try:
+        with translated(self._failure):
             return _contents_of(self._loaded())
-        except Exception as error:
-            raise self._failure(error) from error
 
     def write(self, writer: str, after: int, last: int, rows: pa.Table, deleted: Sequence[bool] | None = None) -> None:
         """Stores the rows, the deletions and the result number in one commit. See `Sink.write`."""
-        try:
+        with translated(self._failure):
             observe(partial(_contents_of, found := self._loaded()))
             table = found or self._loaded(rows.schema)
             assert table is not None
@@ -127,8 +121,6 @@ class Iceberg:
                 transaction.set_properties({_property(writer): str(last)})
                 _sync(table, written)
             _sync(table, [table.metadata_location])
-        except Exception as error:
-            raise self._failure(error) from error
 
     def _loaded(self, columns: pa.Schema | None = None) -> Table | None:
         """Loads the table. If it is missing, creates it with `columns`, or returns None if no columns are given."""
@@ -159,8 +151,6 @@ class Iceberg:
         Catalogs raise errors from many libraries. An unknown error is treated as temporary, because retrying loses no
         data.
         """
-        if isinstance(error, (Conflict, SinkRejected)):
-            return error
         from pyiceberg import exceptions
 
         match error:

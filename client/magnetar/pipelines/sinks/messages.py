@@ -4,6 +4,8 @@ Pure: this module does no I/O.
 """
 
 import re
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 
 from magnetar.pipelines.sinks import Conflict, SinkRejected
 from magnetar.runtime.extras import install_command
@@ -14,6 +16,17 @@ _FULL = re.compile(r"no space left on device|disk is full|free disk space", re.I
 
 def conflict(target: str) -> Conflict:
     return Conflict(f"another write to {target} committed first")
+
+
+@contextmanager
+def translated(failure: Callable[[Exception], Exception]) -> Iterator[None]:
+    """Raises what `failure` returns for an exception of a library."""
+    try:
+        yield
+    except Conflict, SinkRejected:
+        raise
+    except Exception as error:
+        raise failure(error) from error
 
 
 def missing_library(sink: str, library: str, extra: str) -> SinkRejected:

@@ -9,7 +9,7 @@ from typing import Any
 
 from magnetar.client.errors import InvalidArgument
 from magnetar.pipelines._model.plan import common_tables, query_text, syntax_tree
-from magnetar.pipelines._model.sql.syntax import Node, nodes
+from magnetar.pipelines._model.sql.syntax import Node, leaves, nodes
 
 
 def hiding(query: str, hidden: Mapping[str, Collection[str]]) -> str:
@@ -19,7 +19,9 @@ def hiding(query: str, hidden: Mapping[str, Collection[str]]) -> str:
     tree = syntax_tree(query)
     before = json.dumps(tree)
     for select, defined in list(_selects(tree, frozenset())):
-        tables = [one for one in _tables_of(select["from_table"]) if one[0] not in defined]
+        read = (one for one in leaves(select["from_table"]) if one["type"] == "BASE_TABLE")
+        aliases = ((one["table_name"].lower(), (one["alias"] or one["table_name"]).lower()) for one in read)
+        tables = [one for one in aliases if one[0] not in defined]
         for star in _stars(select["select_list"]):
             wanted = star["relation_name"].lower()
             named = [name for name, alias in tables if wanted in ("", alias)]
@@ -41,16 +43,6 @@ def _selects(node: Any, defined: frozenset[str]) -> Iterator[tuple[Node, frozens
         node = [one for field, one in node.items() if field != "cte_map"]
     for one in node if isinstance(node, list) else ():
         yield from _selects(one, defined)
-
-
-def _tables_of(source: Node) -> Iterator[tuple[str, str]]:
-    """Yields the lowercase name and alias of each table that a FROM clause reads without a subquery."""
-    if source["type"] == "BASE_TABLE":
-        yield source["table_name"].lower(), (source["alias"] or source["table_name"]).lower()
-    elif source["type"] == "JOIN":
-        yield from _tables_of(source["left"])
-        if source["join_type"] not in ("SEMI", "ANTI"):
-            yield from _tables_of(source["right"])
 
 
 def _stars(node: Any) -> Iterator[Node]:

@@ -6,7 +6,7 @@ from contextlib import suppress
 from magnetar.client import EARLIEST, LATEST, Client, InvalidArgument, NotAuthorized, OperationRefused, TopicNotFound
 from magnetar.client._tooling.consumers import is_geo_copy
 from magnetar.pipelines._model.steps import EachStep, SqlStep
-from magnetar.pipelines._runtime.compacted_topics import compacted
+from magnetar.pipelines._runtime.compacted_topics import compacted, may_have_messages
 from magnetar.pipelines._runtime.run_state import RunOptions
 from magnetar.pipelines._runtime.upstream import upstream
 from magnetar.pipelines._state.checkpoint import StateRow
@@ -42,8 +42,7 @@ async def check_reset(client: Client, pipeline: Pipeline, state: PipelineState, 
         if (topic := step.target) is None or topic in (*pipeline.sinks, *pipeline._own_topics):
             continue
         with suppress(TopicNotFound):
-            shards = (await client.admin.topics.describe(topic)).shards if last_number(state, topic) else ()
-            has_results = any(one.end_offset > one.start_offset or not one.end_known for one in shards)
+            has_results = last_number(state, topic) and await may_have_messages(client, topic)
             if has_results and not await compacted(client, [topic]):
                 raise InvalidArgument(
                     f"after the reset, {topic} would have its results twice: write to a new topic, or publish them "
@@ -95,7 +94,7 @@ def _namespaces(topics: Iterable[str]) -> set[str]:
 
 
 def _combines_rows(step: EachStep | SqlStep) -> bool:
-    return step.takes_state if isinstance(step, EachStep) else step.is_running or bool(step.every_us)
+    return step.takes_state if isinstance(step, EachStep) else step.combines_rows
 
 
 def _appending(pipeline: Pipeline, options: RunOptions) -> list[EachStep | SqlStep]:

@@ -187,7 +187,7 @@ def new_tables(pipeline: Pipeline, state: PipelineState) -> list[str]:
 
 def topics_to_examine(pipeline: Pipeline, state: PipelineState) -> list[str]:
     """Returns the topics whose losses can affect a plan. The state has a copy of the other ones."""
-    needed = {topic for step in pipeline.steps for topic in _streams(step)} | {*new_tables(pipeline, state)}
+    needed = {topic for step in pipeline.steps for topic in step.stream_topics} | {*new_tables(pipeline, state)}
     return [topic for topic in pipeline.topics if topic in needed]
 
 
@@ -238,7 +238,7 @@ class _Planner:
         """Returns whether the results replace each other. In a topic that is not compacted, they are usually events."""
         if step.is_changing or not record_of(self._pipeline, step).is_copy:
             return step.is_changing
-        is_compacted = any(one in self._facts.compacted for one in (step.target, *(one.topic for one in step.streams)))
+        is_compacted = any(one in self._facts.compacted for one in (step.target, *step.stream_topics))
         return step.target in self._pipeline.sinks or bool(step.deletes_unmatched) or is_compacted
 
     def has_former_results(self, step: SqlStep) -> bool:
@@ -248,7 +248,7 @@ class _Planner:
         return bool(last_number(self._state, step.target) and (is_edited or has_keys))
 
     def plan(self, step: EachStep | SqlStep) -> StepPlan:
-        outdated = next((self._outdated[one] for one in _streams(step) if one in self._outdated), None)
+        outdated = next((self._outdated[one] for one in step.stream_topics if one in self._outdated), None)
         found = continued = self._plan_step(step, outdated)
         if found.options and step.name not in self._requested:
             option, continued = self._try_options(step, outdated, found.options)
@@ -301,7 +301,7 @@ class _Planner:
         is_dropped = step.name in self._dropped and (step.is_running or step.name in self._definitions)
         if refusal := self._check_tables(step) or self._check_correction(step):
             return refusal
-        if is_dropped and self._read(_streams(step)):
+        if is_dropped and self._read(step.stream_topics):
             return StepPlan(Action.START, "--drop deletes its state, so it lacks the stream rows that were read")
         if step.name in self._no_rebuild and not is_dropped:
             if step.name in self._facts.unfit:
@@ -364,7 +364,7 @@ class _Planner:
             return StepPlan(Action.STOP, f"the step cannot be rebuilt, because {obstacle}") if is_requested else None
         change, sink = REQUESTED if is_requested else LOST, self._pipeline.sinks.get(step.target or "")
         needs_all = sink is None or sink.key is None or (isinstance(step, SqlStep) and bool(step.every_us))
-        for topic in _streams(step):
+        for topic in step.stream_topics:
             loss = self._facts.losses.get(topic)
             if loss is Loss.DELETED or (loss is Loss.COMPACTED and needs_all):
                 return self._without_input(step, change, topic, loss)
@@ -392,7 +392,7 @@ class _Planner:
         )
 
     def _plan_rebuild(self, step: SqlStep, change: str, *, is_needed: bool) -> StepPlan:
-        for topic in _streams(step):
+        for topic in step.stream_topics:
             loss = self._facts.losses.get(topic)
             if loss is Loss.DELETED or (loss is Loss.COMPACTED and step.is_running):
                 return (
@@ -430,7 +430,7 @@ class _Planner:
         name, facts, before = step.name, self._facts, self._records.get(step.name)
         if name not in facts.corrected or name in (*self._requested, *self._no_rebuild, *self._dropped):
             return None
-        losses = {facts.losses.get(topic) for topic in _streams(step)}
+        losses = {facts.losses.get(topic) for topic in step.stream_topics}
         is_whole = Loss.DELETED not in losses and not (step.is_running and Loss.COMPACTED in losses)
         is_keyed = self.is_keyed(step) and before is not None and (before.is_copy or before.kind == "changing")
         if not is_keyed:
@@ -453,7 +453,7 @@ class _Planner:
         is_started = change == NEW or (
             isinstance(step, SqlStep) and step.is_running and step.name not in self._definitions
         )
-        if not (read := self._read(_streams(step))):
+        if not (read := self._read(step.stream_topics)):
             return StepPlan(Action.START if is_started else Action.CONTINUE)
         if is_started:
             return StepPlan(
@@ -466,7 +466,3 @@ class _Planner:
     def _read(self, topics: Sequence[str]) -> list[str]:
         """Returns those of the topics from which the pipeline has processed rows."""
         return [topic for topic in topics if has_read(self._state, topic)]
-
-
-def _streams(step: EachStep | SqlStep) -> list[str]:
-    return step.topics if isinstance(step, EachStep) else [one.topic for one in step.streams]
