@@ -16,7 +16,7 @@ from aiokafka import AIOKafkaProducer
 
 from magnetar.broker.compaction import key_listing, other_partitions
 from magnetar.catalog.partitions import partition_shards
-from magnetar.client import LATEST, OperationRefused, connect, sync
+from magnetar.client import EARLIEST, LATEST, OperationRefused, connect, sync
 from magnetar.client._fetcher.table_fetcher import TableFetcher
 from magnetar.kafka.protocol.apis import ApiKey
 from magnetar.managed_log import partition_deletions
@@ -81,9 +81,7 @@ class Users:
     async def query(self) -> dict[str, int]:
         def run() -> list[dict]:
             with sync.connect(self.broker.address) as client:
-                return read_sql(
-                    "SELECT id, n FROM users", start="earliest", client=client, tables=["users"]
-                ).to_pylist()
+                return read_sql("SELECT id, n FROM users", start=EARLIEST, client=client, tables=["users"]).to_pylist()
 
         return {row["id"]: row["n"] for row in await asyncio.to_thread(run)}
 
@@ -94,7 +92,7 @@ class Users:
         pipeline.sql("SELECT id, n FROM clicks JOIN users USING (id)", to="joined")
         async with self.native.producer("clicks") as producer:
             await producer.send_many([json.dumps({"id": key}).encode() for key in KEYS])
-        await PipelineRun(self.native, pipeline, wait=False).run()
+        await PipelineRun(self.native, pipeline, start=EARLIEST, wait=False).run()
         return {row["id"]: row["n"] for row in await self.stored("joined")}
 
     async def stored(self, topic: str = TOPIC) -> list[dict]:
