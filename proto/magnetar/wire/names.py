@@ -9,6 +9,7 @@ digits stand for each byte that a name cannot have. A text that is a plain name 
 
 import re
 from dataclasses import dataclass
+from hashlib import blake2b
 from urllib.parse import unquote
 
 NAME_LENGTH_MAX = 249
@@ -27,6 +28,11 @@ REDRIVE = "redrive"
 DUE_PROPERTY = "magnetar.due"
 """The property of a scheduled message that says when it enters its topic, in microseconds since the epoch, UTC."""
 
+REPLIES_INFIX = ".replies-"
+"""Joins the name of a topic and the digest of a principal to the name of that principal's reply topic."""
+REPLY_TO_PROPERTY = "magnetar.reply-to"
+"""The property of a request that says who waits for its reply."""
+
 PERIODIC_PREFIX = "periodic."
 """The producer of a periodic message has this prefix, followed by the name of the message."""
 
@@ -44,6 +50,7 @@ NON_DURABLE = "%non-durable"
 
 _NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,248}", re.ASCII)
 _NOT_IN_NAMES = re.compile(r"^[.-]|[^A-Za-z0-9_.-]")
+_DIGEST = re.compile(r"[0-9a-f]{32}")
 _SHOWN_LENGTH_MAX = 64
 _OF_PULSAR = "tenant", "namespace", "topic", "subscription"
 
@@ -145,6 +152,29 @@ def restored_name(topic: str, subscription: str = "") -> str:
 def schedule_of(topic: str) -> str:
     """Returns the name of the topic that holds this topic's scheduled messages until they are due."""
     return topic + SCHEDULE_SUFFIX
+
+
+def principal_digest(principal: str) -> str:
+    """Returns the 32 hexadecimal digits that stand for a principal in the names of its reply topics."""
+    return blake2b(principal.encode(errors="backslashreplace"), digest_size=16, person=b"magnetar-reply").hexdigest()
+
+
+def replies_of(topic: str, digest: str) -> str:
+    """Returns the name of the topic that has the replies to one principal's requests. Raises InvalidName."""
+    name = topic + REPLIES_INFIX + digest
+    if not is_name(name.rpartition("/")[2]):
+        longest = NAME_LENGTH_MAX - len(REPLIES_INFIX + digest)
+        raise InvalidName(
+            f"a topic for requests needs a name of at most {longest} characters: use another topic "
+            f"(topic=`{_shown(topic)}`)"
+        )
+    return name
+
+
+def split_replies(topic: str) -> tuple[str, str] | None:
+    """Returns the arguments of `replies_of` for the name of a reply topic, and None for any other name."""
+    source, infix, digest = topic.rpartition(REPLIES_INFIX)
+    return (source, digest) if infix and _DIGEST.fullmatch(digest) else None
 
 
 def _shown(value: str) -> str:

@@ -12,6 +12,9 @@
    `admin` of an unrestricted principal still allows every name on its topics, because it can grant itself any of them.
 6. A user has the grants and ACLs of its groups at the identity provider too. A restricted group limits only its own
    grants, so joining a group never narrows access, and leaving one never widens it.
+7. Nobody may read a reply topic but the principal that its name stands for, because a grant for a namespace would cover
+   the replies of all callers. That principal needs `produce` on the topic of the requests, and a worker that publishes
+   replies needs `consume` on it.
 
 Pure: this module does no I/O.
 """
@@ -26,10 +29,14 @@ from magnetar.auth.acls import EVERY, PrincipalAcls, missing_acl_message
 from magnetar.auth.grants import allowing, denial_message
 from magnetar.metadata.model.access_records import AclOperation, AclRecord, Action, GrantRecord, ResourceType
 from magnetar.node.authorization import ANONYMOUS, Resource, Rule
-from magnetar.wire.names import LINK, NON_DURABLE, SCHEDULE_SUFFIX
+from magnetar.wire.names import LINK, NON_DURABLE, SCHEDULE_SUFFIX, principal_digest, split_replies
 
 Allowance: TypeAlias = GrantRecord | AclRecord
 """The record that allows a request."""
+
+_STREAM = Resource()
+"""The resource of a stream on which no producer or consumer is open yet."""
+_OF_REPLIES = frozenset({Rule.TOPIC, Rule.DESCRIBE, Rule.PRODUCE, Rule.CONSUME})
 
 
 class Permissions:
@@ -62,8 +69,13 @@ class Permissions:
         """Returns a record that allows the request, or None."""
         if resource is None:
             return allowing(self.grants, rule, None)
+        if resource == _STREAM and rule in (Rule.PRODUCE, Rule.CONSUME):
+            # A caller reads replies and a worker publishes them. Each topic that is opened on the stream is checked.
+            return allowing(self.grants, Rule.TOPIC, resource)
         if resource.transactional_id:
             return self._of_transactional_id(rule, resource)
+        if (replies := split_replies(resource.topic)) is not None and rule in _OF_REPLIES:
+            return self._of_replies(rule, resource, *replies)
         if self._is_group(rule, resource):
             grants = self._of_groups if resource.operation else self._of_subscriptions
             return allowing(grants, rule, resource) or self._by_group_acl(resource)
@@ -76,6 +88,8 @@ class Permissions:
             return None
         if resource is None:
             return denial_message(self.principal, rule, resource)
+        if (replies := split_replies(resource.topic)) is not None and rule in (Rule.PRODUCE, Rule.CONSUME):
+            return self._problem_of_replies(rule, resource, *replies)
         is_group = self._is_group(rule, resource)
         needs_name = is_group and (self._requires_group_acls or not resource.operation)
         if needs_name and allowing(self.grants, rule, resource):
@@ -85,6 +99,24 @@ class Permissions:
         if needs_acl and self.indexed_acls.allowing(resource) is None:
             return missing_acl_message(self.principal, resource)
         return denial_message(self.principal, rule, resource, needs_name=needs_name)
+
+    def _of_replies(self, rule: Rule, resource: Resource, source: str, digest: str) -> GrantRecord | None:
+        is_owner = digest == principal_digest(self.principal)
+        as_caller = allowing(self.grants, Rule.PRODUCE, Resource(source)) if is_owner else None
+        if rule is Rule.CONSUME:
+            return None if resource.subscription else as_caller
+        found = as_caller or allowing(self.grants, Rule.CONSUME, Resource(source))
+        return found if rule is Rule.PRODUCE else found or allowing(self.grants, rule, resource)
+
+    def _problem_of_replies(self, rule: Rule, resource: Resource, source: str, digest: str) -> str:
+        if rule is Rule.PRODUCE:
+            return denial_message(self.principal, Rule.CONSUME, Resource(source))
+        if digest == principal_digest(self.principal) and not resource.subscription:
+            return denial_message(self.principal, Rule.PRODUCE, Resource(source))
+        return (
+            "only the principal that has sent the requests may read their replies, and only without a subscription: "
+            f"no grant changes that (topic=`{resource.topic}`)"
+        )
 
     def _is_group(self, rule: Rule, resource: Resource) -> bool:
         """Returns whether the request names a consumer group, or a subscription that counts as one."""

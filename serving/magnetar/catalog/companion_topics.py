@@ -1,16 +1,25 @@
 """Companion topics: topics that clients create for a special purpose alongside a source topic.
 
 A dead letter topic holds the messages that consumers failed to process. A schedule topic holds scheduled messages until
-they are due.
+they are due. A reply topic holds the replies to one principal's requests. It has no stored purpose, because its name
+identifies it.
 
 Pure: this module does no I/O.
 """
 
 from dataclasses import dataclass, replace
 
-from magnetar.metadata.model.records import Policy, RetentionPolicy, ShardState, TopicPurpose, TopicRecord
+from magnetar.metadata.model.records import (
+    NEVER_OFFLOAD,
+    Policy,
+    RetentionPolicy,
+    ShardState,
+    TieringPolicy,
+    TopicPurpose,
+    TopicRecord,
+)
 from magnetar.wire.names import SCHEDULE_SUBSCRIPTION as SCHEDULE_SUBSCRIPTION
-from magnetar.wire.names import schedule_of
+from magnetar.wire.names import principal_digest, schedule_of, split_replies
 
 SCHEDULE_SHARDS_MAX = 16
 
@@ -20,6 +29,14 @@ FOR_DEAD_LETTERS = Policy(keeping=RetentionPolicy(ttl_us=0, quota_bytes=0, expir
 
 Without this policy, the topic could inherit a namespace policy that drops messages before an operator has handled them.
 """
+
+REPLIES_KEPT_US = 600 * 1_000_000
+
+FOR_REPLIES = Policy(
+    keeping=RetentionPolicy(retention_us=REPLIES_KEPT_US, retention_bytes=0, ttl_us=REPLIES_KEPT_US),
+    tiering=TieringPolicy(offload_after_us=NEVER_OFFLOAD),
+)
+"""The policy of a new reply topic. Without the TTL, a topic that has no subscription would keep the default's days."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,6 +59,24 @@ def invalid(topic: str, role: Role) -> str:
 def with_role(record: TopicRecord, role: Role) -> TopicRecord:
     policy = FOR_DEAD_LETTERS if role.purpose is TopicPurpose.DEAD_LETTERS else record.policy
     return replace(record, purpose=role.purpose, source=role.source, policy=policy)
+
+
+def as_replies(record: TopicRecord) -> TopicRecord:
+    """Returns a new topic's record with the settings of a reply topic, if it has the name of one."""
+    if split_replies(record.topic) is None:
+        return record
+    return replace(record, policy=FOR_REPLIES, hidden_from_patterns=True)
+
+
+def reserved(topic: str, principal: str) -> str:
+    """Returns why the principal must not create a topic with this name, or "" if it may.
+
+    A worker may publish to the reply topics of all callers, but its permission to consume must not create topics.
+    """
+    replies = split_replies(topic)
+    if replies is None or replies[1] == principal_digest(principal):
+        return ""
+    return f"this name is reserved for the replies of another principal: choose another name (topic=`{topic}`)"
 
 
 def with_dead_letters(record: TopicRecord, role: Role) -> TopicRecord | None:

@@ -412,12 +412,14 @@ class TopicCatalog:
         caller: Caller | None = None,
     ) -> StoredTopic | None:
         """Creates the topic and its shards. Returns None if another broker created the topic first."""
+        if caller is not None and (problem := companion_topics.reserved(topic, caller.principal)):
+            raise operation_refused(problem)
         namespace = namespace_of(topic)
         for _ in range(CAS_ATTEMPTS):
             async with self.topic_limits.admit(topic, caller) as admission:
                 shard_ids = [await self._ids.next_id(COUNTER_SHARD) for _ in range(shards)]
                 record, shard_records = layout.new_topic(topic, shard_ids, self._now_us(), by_use=by_use)
-                record = _configured(record, role, partitions, admission)
+                record = _configured(companion_topics.as_replies(record), role, partitions, admission)
                 # The namespace's record is compared, so that no topic misses the start of its replication.
                 geo = self.geo.namespaces.get(namespace)
                 conditions = [*compares, *admission.compares, self.geo.is_unchanged(namespace, geo)]

@@ -55,6 +55,10 @@ from magnetar.managed_log.segments.timestamps import TimestampTracker
 from magnetar.metadata.cluster.shards import ShardChange
 from magnetar.metadata.model.records import NO_ENTRY, LedgerPurpose, LedgerRecord, Segment, ShardRecord, ShardState
 from magnetar.wire.entry import BATCH_OVERHEAD, HEADER_SIZE, encode_entry
+from magnetar.wire.names import split_replies
+
+REPLY_SEGMENT_US = 300 * 1_000_000
+"""The age at which a reply topic's segment ends. Replies are kept for minutes, and only whole segments are deleted."""
 
 log = structlog.get_logger(__name__)
 
@@ -508,7 +512,10 @@ class Appender:
     def _rules_for(self, retained_bytes: int) -> RollRules:
         settings = self._settings
         segment_bytes = segment_bytes_for(retained_bytes, settings.segment_bytes)
-        return RollRules(segment_bytes, int(settings.segment_s * 1_000_000), settings.link_ahead)
+        segment_us = settings.segment_us
+        if split_replies(self._shard.record.topic) is not None:
+            segment_us = min(segment_us, REPLY_SEGMENT_US)
+        return RollRules(segment_bytes, segment_us, settings.link_ahead)
 
     async def _open(self) -> None:
         """Creates a ledger and starts writing to it (CLOSED -> OPEN)."""
