@@ -18,6 +18,9 @@ bench-gateway: $(VENV)/.dev ## Compare batched publishing through the gateway wi
 bench-queues: $(VENV)/.dev ## Compare Python queues and HTTP pulls with the last release; RUN=memory shows the memory that leases take
 	$(BIN)/python tests/performance/queues.py $(or $(RUN),rates)
 
+bench-requests: $(VENV)/.dev ## Check that a request takes at most 2.5 times the latency of one job
+	$(BIN)/python tests/performance/request_latency.py
+
 bench-transactions: $(VENV)/.dev ## Check transactions with real processes; RUN=sum runs them through splits and killed brokers, RUN=ratios compares them with plain sends
 	$(BIN)/python tests/performance/transactions.py $(or $(RUN),sum) --data-dir $(or $(DATA_DIR),.)
 

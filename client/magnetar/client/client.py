@@ -24,6 +24,9 @@ from magnetar.client._fetcher.assignment_task import OnShards, is_awaited
 from magnetar.client._fetcher.nacks import Backoff
 from magnetar.client._fetcher.table_fetcher import TableFetcher
 from magnetar.client._producer.batching import Batching
+from magnetar.client._producer.validation import Key
+from magnetar.client._requests.caller import Caller
+from magnetar.client._requests.replier import TopicReplier
 from magnetar.client._transactions.coordinator import Coordinator
 from magnetar.client._transport.bootstrap import Brokers
 from magnetar.client._transport.connection import ConsumeStream, ProduceStream, Streams
@@ -38,7 +41,7 @@ from magnetar.client.errors import ClientClosed, InvalidArgument, MagnetarError
 from magnetar.client.message import Message
 from magnetar.client.positions import EARLIEST, UNFINISHED, Edge, Start
 from magnetar.client.producer import PENDING_BYTES_DEFAULT, Access, Compression, KeyHash, Producer
-from magnetar.client.schema import SchemaOf, SentT, ValueT
+from magnetar.client.schema import ReplyT, SchemaOf, SentT, ValueT
 from magnetar.client.table import TABLE_BYTES_DEFAULT, TableView
 from magnetar.client.transaction import TIMEOUT_S_MAX, Transaction
 from magnetar.rpc.address import BROKER_PORT, split_address
@@ -86,7 +89,7 @@ class Client(OnlyAsync):
         """
         rpc = self._rpc()
         self._lifetime.begin()
-        self._parts = _Parts(rpc, self._servers, self._timeout_s)
+        self._parts = _Parts(self, rpc)
         self._lifetime.opened()
         return self
 
@@ -503,6 +506,54 @@ class Client(OnlyAsync):
         lifetime.closer = view.close
         return view
 
+    async def request(
+        self,
+        topic: str,
+        payload: Any,
+        *,
+        timeout: float | None = None,
+        key: Key | None = None,
+        properties: Mapping[str, str] | None = None,
+        schema: SchemaOf[Any] | None = None,
+        reply_schema: SchemaOf[ReplyT] | None = None,
+    ) -> ReplyT:
+        """Sends a job to a topic, and waits until a handler replies with `Message.reply`.
+
+        The request survives the loss of a broker or a worker. Like any job, it may then run twice. The client needs
+        only the permission to produce to the topic, and no other principal can read the reply.
+
+        Args:
+            topic: The topic name. A topic that does not exist is created with one shard.
+            payload: The payload, as for `Producer.send`.
+            timeout: The seconds that the whole call may take. None uses the client's timeout.
+            key: See `Producer.send`.
+            properties: See `Producer.send`.
+            schema: The schema of the payload. See `producer`.
+            reply_schema: A Pydantic model, a dataclass, `dict` or a Protobuf class, used to decode the reply.
+
+        Returns:
+            The first reply: its bytes, or its value if there is a `reply_schema`.
+
+        Raises:
+            TimeoutError: No reply arrived in time. The job may still run, as it may if the call is cancelled.
+            RequestFailed: The job has become a dead letter.
+            SchemaMismatch: The payload or the reply does not match its schema.
+            MagnetarError: Any error that `Producer.send` raises.
+        """
+        caller = self._entered().caller
+        self._lifetime.check_loop()
+        timeout_s = self._timeout_s if timeout is None else timeout
+        reply: ReplyT = await caller.request(
+            topic,
+            payload,
+            timeout_s=timeout_s,
+            key=key,
+            properties=properties,
+            schema=schema,
+            reply_schema=reply_schema,
+        )
+        return reply
+
     def transaction(self, *, timeout: float | None = None) -> Transaction:
         """Creates a transaction, which publishes and acknowledges messages atomically. Use it with `async with`.
 
@@ -570,6 +621,21 @@ class Client(OnlyAsync):
             sequence_gaps=True,
         )
 
+    def _reply_producer(self, topic: str) -> Producer:
+        """Creates a producer that outlasts the consumers, which report their last dead letters while they close."""
+        assert self._parts is not None
+        return Producer(
+            self._parts.producing.within(None),
+            Lifetime("producer", parent=self._lifetime).beside(),
+            topic,
+            name=None,
+            batching=Batching(),
+            compression="none",
+            max_pending_bytes=PENDING_BYTES_DEFAULT,
+            access="shared",
+            create=False,
+        )
+
     def _entered(self) -> _Parts:
         self._lifetime.check_open()
         if self._parts is None:
@@ -591,15 +657,17 @@ async def _close(child: Lifetime) -> None:
 class _Parts:
     """The parts of an open client."""
 
-    def __init__(self, rpc: BrokerRpc, servers: tuple[str, ...], timeout_s: float) -> None:
-        self.rpc = rpc
-        self.brokers = Brokers(self.rpc, servers, timeout_s)
+    def __init__(self, client: Client, rpc: BrokerRpc) -> None:
+        self.rpc, timeout_s = rpc, client._timeout_s
+        self.brokers = Brokers(self.rpc, client._servers, timeout_s)
         self.coordinator = Coordinator(rpc, self.brokers)
         self._layouts = layouts = Layouts(self.brokers)
         self._produce_streams = Streams(ProduceStream, self.rpc)
         self._consume_streams = Streams(ConsumeStream, self.rpc)
-        self.producing = LinkContext(self.brokers, layouts, self._produce_streams, timeout_s)
-        self.consuming = LinkContext(self.brokers, layouts, self._consume_streams, timeout_s)
+        self.caller = Caller(self.brokers, client.producer, client.reader)
+        self._replier = TopicReplier(client._lifetime, client._reply_producer)
+        self.producing = LinkContext(self.brokers, layouts, self._produce_streams, timeout_s, self._replier)
+        self.consuming = LinkContext(self.brokers, layouts, self._consume_streams, timeout_s, self._replier)
 
     async def close(self) -> None:
         """Closes all parts, even if the caller is cancelled in the meantime."""
@@ -609,6 +677,8 @@ class _Parts:
             last_first.push_async_callback(self._produce_streams.stop)
             last_first.push_async_callback(self._layouts.stop)
             last_first.push_async_callback(self.coordinator.stop)
+            last_first.push_async_callback(self._replier.close)
+            last_first.push_async_callback(self.caller.close)
 
 
 def connect(

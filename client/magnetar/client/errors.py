@@ -12,6 +12,7 @@
     ├── MessageTooLarge           split the message into smaller messages
     ├── PartlyStored              the broker refused only some messages of a call: see `ids` and `errors`
     ├── QueueFull                 await receipts, or use `send`, which waits for capacity
+    ├── RequestFailed             the job of a request has become a dead letter: see `reason`
     ├── TopicNotFound
     ├── SubscriptionNotFound
     ├── LedgerNotFound
@@ -120,6 +121,21 @@ class PartlyStored(MagnetarError):
 
 class QueueFull(MagnetarError):
     """`send_nowait` rejected the message because the unconfirmed messages have reached `max_pending_bytes`."""
+
+
+class RequestFailed(MagnetarError):
+    """The job of a request has become a dead letter, so no reply will follow.
+
+    Attributes:
+        reason: The reason of the dead letter, such as the type and text of the handler's last exception.
+    """
+
+    def __init__(self, message: str = "", reason: str = "") -> None:
+        super().__init__(message)
+        self.reason = reason
+
+    def again(self) -> Self:
+        return type(self)(str(self), self.reason)
 
 
 class TopicNotFound(MagnetarError):

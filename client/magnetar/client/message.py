@@ -97,6 +97,15 @@ def from_microseconds(time_us: int) -> datetime:
     return _EPOCH + timedelta(microseconds=min(max(time_us, _FIRST_US), _LAST_US))
 
 
+class Replier(Protocol):
+    """Publishes replies. See `Message.reply` and `Message.areply`."""
+
+    def reply(self, request: Message, value: object) -> None: ...
+    async def areply(self, request: Message, value: object) -> None: ...
+    async def report_failure(self, topic: str, subscription: str, properties: Mapping[str, str], reason: str) -> None:
+        """Tells the caller that the request with these properties has become a dead letter. Raises RetriableError."""
+
+
 class BatchSource(Protocol):
     """The fetcher that delivered a batch. A consumer has one fetcher for each shard.
 
@@ -116,6 +125,8 @@ class BatchSource(Protocol):
     def individual(self) -> bool: ...
     @property
     def end_block(self) -> Callable[[Message, BaseException | None], None] | None: ...
+    @property
+    def replier(self) -> Replier: ...
     def check_loop(self) -> None:
         """Raises ClientClosed if called outside the consumer's event loop."""
 
@@ -297,6 +308,25 @@ class Message(Generic[ValueT_co]):  # noqa: UP046
             InvalidArgument: The duration is invalid.
         """
         self._batch.source.extend(self._batch, self._index, time_in_s("extend()", seconds))
+
+    def reply(self, value: object = b"") -> None:
+        """Replies to the `request` that sent this message, and blocks until the reply is durable.
+
+        Reply before the message is acknowledged. The caller gets only the first reply. If the message is not a request,
+        nothing is sent, so one handler can serve both kinds. In an `async def`, use `areply`.
+
+        Args:
+            value: Bytes, or a value that is sent as JSON: a Pydantic model, a dataclass, a dict or a Protobuf message.
+
+        Raises:
+            SchemaMismatch: JSON would change the value.
+            MagnetarError: Any error that `Producer.send` raises.
+        """
+        self._batch.source.replier.reply(self, value)
+
+    async def areply(self, value: object = b"") -> None:
+        """Like `reply`, for an `async def` in any event loop."""
+        await self._batch.source.replier.areply(self, value)
 
     async def __aenter__(self) -> Self:
         """Acks the message if the block succeeds, and nacks it if the block raises. For queue consumers only."""
@@ -905,6 +935,10 @@ class Origin:
     @property
     def individual(self) -> bool:
         raise self.error()
+
+    @property
+    def replier(self) -> Replier:
+        raise InvalidArgument("this message has no connection: reply in the process that has received it")
 
     def belongs_to(self, core: object) -> bool:
         return False

@@ -142,6 +142,7 @@ Value: TypeAlias = bytes | Model | Dataclass | ProtobufMessage | Mapping[str, An
 # The type variables have defaults, so that annotations without a type argument stay valid.
 ValueT = TypeVar("ValueT", default=Any)
 SentT = TypeVar("SentT", default=Value)
+ReplyT = TypeVar("ReplyT", default=bytes)
 ValueT_co = TypeVar("ValueT_co", covariant=True, default=Any)
 ValueT_contra = TypeVar("ValueT_contra", contravariant=True, default=Any)
 

@@ -4,7 +4,7 @@
    and in key-ordered mode the messages behind it wait.
 2. The consumer publishes a copy, with a producer ID that is derived from the message. A retry uses the same ID, so the
    broker discards a second copy.
-3. When the copy is stored, the consumer acknowledges the message.
+3. When the copy is stored, the consumer tells the caller if the message is a request, and acknowledges the message.
 
 If a step fails or this process exits, the message is redelivered after the delay, and its next consumer starts over.
 """
@@ -52,7 +52,7 @@ from magnetar.runtime.tasks import TaskSet
 from magnetar.v1 import metadata_pb2
 from magnetar.wire.compression import Codec
 from magnetar.wire.idempotency import with_idempotency_key
-from magnetar.wire.names import REDRIVE
+from magnetar.wire.names import REDRIVE, REPLY_TO_PROPERTY
 from magnetar.wire.original_id import with_original_id
 
 PREPARE_S = 10.0
@@ -312,6 +312,8 @@ class DeadLetters:
             self._is_prepared = False
             await self._prepare()
             await self._publish(letter, attempt, reason, deliveries)
+        if REPLY_TO_PROPERTY in letter.properties:
+            await self._cluster.replier.report_failure(self._source, self._subscription, letter.properties, reason)
 
     async def _publish(self, letter: Letter, attempt: Attempt, reason: str, deliveries: int) -> None:
         """Publishes the copy and waits until it is stored."""

@@ -27,7 +27,7 @@ from magnetar.client._transport.connection import ConsumeStream
 from magnetar.client._transport.lookup import Layout, ShardLocation
 from magnetar.client._transport.reconnect import SILENCE_S, LinkContext, ShardLink
 from magnetar.client.errors import ClusterUnavailable, InvalidArgument, MagnetarError
-from magnetar.client.message import Message, MessageBatch, SentPart
+from magnetar.client.message import Message, MessageBatch, Replier, SentPart
 from magnetar.client.positions import ShardPosition
 from magnetar.v1 import broker_pb2, metadata_pb2
 from magnetar.wire import selection
@@ -266,6 +266,10 @@ class ShardFetcher(ShardLink[ConsumeStream]):
     @property
     def end_block(self) -> Callable[[Message, BaseException | None], None] | None:
         return self._core.end_block
+
+    @property
+    def replier(self) -> Replier:
+        return self._cluster.replier
 
     @property
     def is_open(self) -> bool:

@@ -46,6 +46,7 @@ from magnetar.client._transport.broker_error import (
 )
 from magnetar.client._transport.connection import Streams, StreamT
 from magnetar.client._transport.lookup import Layout, Layouts
+from magnetar.client.message import Replier
 from magnetar.runtime.backoff import ExponentialBackoff
 from magnetar.runtime.shielding import shield
 from magnetar.runtime.waits import Wait, report
@@ -121,6 +122,8 @@ class LinkContext(Generic[StreamT]):  # noqa: UP046
     layouts: Layouts
     streams: Streams[StreamT]
     timeout_s: float
+    replier: Replier
+    """Publishes the replies to the messages that the client's consumers receive."""
     admitted: asyncio.Event = field(default_factory=asyncio.Event)
     """Set once a broker has opened any link with this context."""
     recoveries: Recoveries = field(default_factory=Recoveries)

@@ -1,5 +1,6 @@
 """`shared` and the client that it returns."""
 
+import asyncio
 import inspect
 import signal
 import weakref
@@ -15,6 +16,7 @@ from magnetar.client._consumer.worker_task import Around
 from magnetar.client._core.lifetime import checked_timeout
 from magnetar.client._core.names import checked_name, full_topic
 from magnetar.client._producer.batching import Batching
+from magnetar.client._producer.validation import Key
 from magnetar.client._transport.contexts import PathLike
 from magnetar.client._transport.credentials import TokenLike
 from magnetar.client.app._connection import Connection
@@ -25,7 +27,7 @@ from magnetar.client.errors import InvalidArgument
 from magnetar.client.message import Message
 from magnetar.client.positions import UNFINISHED, Start
 from magnetar.client.producer import PENDING_BYTES_DEFAULT, Compression, KeyHash
-from magnetar.client.schema import SchemaLike, SchemaOf, SentT, ValueT
+from magnetar.client.schema import ReplyT, SchemaLike, SchemaOf, SentT, ValueT
 
 
 class SharedClient:
@@ -130,6 +132,55 @@ class SharedClient:
                 stack.enter_context(consumer._reserved(partial(group.on_stop, portal.post)))
             stack.enter_context(calling_on(stop_on, partial(group.on_signal, portal.post)))
             portal.run(group.run(lambda consumer: consumer._opened(client), health_host, health_port))
+
+    def request(
+        self,
+        topic: str,
+        payload: Any,
+        *,
+        timeout: float | None = None,
+        key: Key | None = None,
+        properties: Mapping[str, str] | None = None,
+        schema: SchemaOf[Any] | None = None,
+        reply_schema: SchemaOf[ReplyT] | None = None,
+    ) -> ReplyT:
+        """Sends a job, and blocks until a handler replies. See `magnetar.client.Client.request`."""
+        with self._connection.using() as (client, _):
+            return client.request(
+                topic,
+                payload,
+                timeout=timeout,
+                key=key,
+                properties=properties,
+                schema=schema,
+                reply_schema=reply_schema,
+            )
+
+    async def arequest(
+        self,
+        topic: str,
+        payload: Any,
+        *,
+        timeout: float | None = None,
+        key: Key | None = None,
+        properties: Mapping[str, str] | None = None,
+        schema: SchemaOf[Any] | None = None,
+        reply_schema: SchemaOf[ReplyT] | None = None,
+    ) -> ReplyT:
+        """Like `request`, for an `async def` in any event loop. A waiting call occupies no thread."""
+        # A fork in this loop must not wait for the call, which could not end meanwhile.
+        with self._connection.using(holds=True) as (client, _):
+            (portal := client._portal()).check()
+            request = client._inner.request(
+                topic,
+                payload,
+                timeout=timeout,
+                key=key,
+                properties=properties,
+                schema=schema,
+                reply_schema=reply_schema,
+            )
+            return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(request, portal.inbox.loop))
 
     @contextmanager
     def connection(self) -> Iterator[sync.Client]:

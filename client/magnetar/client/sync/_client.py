@@ -27,6 +27,7 @@ from magnetar.client._core.text_forms import Duration
 from magnetar.client._fetcher.assignment_task import OnShards, in_waiting_thread
 from magnetar.client._fetcher.nacks import Backoff
 from magnetar.client._producer.batching import Batching
+from magnetar.client._producer.validation import Key
 from magnetar.client._transport.contexts import PathLike
 from magnetar.client._transport.credentials import TokenLike
 from magnetar.client.errors import (
@@ -42,7 +43,7 @@ from magnetar.client.positions import (
     Start,
 )
 from magnetar.client.producer import PENDING_BYTES_DEFAULT, Access, Compression, KeyHash
-from magnetar.client.schema import SchemaOf, SentT, ValueT
+from magnetar.client.schema import ReplyT, SchemaOf, SentT, ValueT
 from magnetar.client.sync._classes import exported
 from magnetar.client.sync._consumer import QueueConsumer, Reader, StreamConsumer
 from magnetar.client.sync._facade import OnlyBlocking, R
@@ -267,6 +268,30 @@ class Client(OnlyBlocking):
         """Creates a table view to use in a `with` block. See `magnetar.client.Client.table`."""
         inner = self._inner.table(topic, schema=schema, max_bytes=max_bytes, create=create, timeout=timeout)
         return exported(TableView)(self._portal, inner)
+
+    def request(
+        self,
+        topic: str,
+        payload: Any,
+        *,
+        timeout: float | None = None,
+        key: Key | None = None,
+        properties: Mapping[str, str] | None = None,
+        schema: SchemaOf[Any] | None = None,
+        reply_schema: SchemaOf[ReplyT] | None = None,
+    ) -> ReplyT:
+        """Sends a job, and blocks until a handler replies. See `magnetar.client.Client.request`."""
+        return self._portal().run(
+            self._inner.request(
+                topic,
+                payload,
+                timeout=timeout,
+                key=key,
+                properties=properties,
+                schema=schema,
+                reply_schema=reply_schema,
+            )
+        )
 
     def transaction(self, *, timeout: float | None = None) -> Transaction:
         """Creates a transaction to use in a `with` block. See `magnetar.client.Client.transaction`."""

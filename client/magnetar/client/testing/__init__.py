@@ -16,7 +16,8 @@ The cluster starts in about a second. Use one cluster for the whole test session
 `StandaloneServer` can also be stopped and restarted. Requires the `server` extra.
 
 `wait_until_empty` waits for the application's workers, and `deliver_scheduled` delivers scheduled messages before they
-are due. `message` builds a message for a handler, and `drain` runs a handler in the test's own thread.
+are due. `message` builds a message for a handler, `replies` returns the replies to it, and `drain` runs a handler in
+the test's own thread.
 """
 
 import json
@@ -38,6 +39,7 @@ from magnetar.client.client import Client
 from magnetar.client.errors import InvalidArgument, MagnetarError
 from magnetar.client.testing import _waiting
 from magnetar.client.testing._handlers import drain, message, outcome
+from magnetar.client.testing._replies import replies
 from magnetar.runtime.extras import NOT_ON_WINDOWS
 
 __all__ = [
@@ -47,6 +49,7 @@ __all__ = [
     "drain",
     "message",
     "outcome",
+    "replies",
     "standalone",
     "wait_until_empty",
 ]

@@ -13,7 +13,7 @@ from magnetar.client._consumer.worker_task import Around, Handler, check_worker,
 from magnetar.client._core.lifetime import checked_timeout
 from magnetar.client._core.names import full_topic
 from magnetar.client._core.real_time import monotonic_clock, real_wall_clock_us
-from magnetar.client._fetcher.built_messages import BuiltSource, Outcome, built_source
+from magnetar.client._fetcher.built_messages import Outcome, built_source
 from magnetar.client._producer.validation import Key, checked_properties, key_to_bytes
 from magnetar.client._schema.codecs import as_json, values_of
 from magnetar.client._schema.differences import fields_of
@@ -22,6 +22,7 @@ from magnetar.client.errors import InvalidArgument
 from magnetar.client.message import BatchOfOne, Message, to_microseconds
 from magnetar.client.message_id import MessageId
 from magnetar.client.testing import _waiting
+from magnetar.client.testing._replies import RecordingSource
 from magnetar.wire.batch import Columns
 
 _offsets = count()
@@ -66,7 +67,7 @@ def message[T](
         None if event_time is None else [to_microseconds(event_time)],
     )
     batch = BatchOfOne(
-        BuiltSource(full_topic(topic)),
+        RecordingSource(full_topic(topic)),
         columns,
         offset=next(_offsets),
         publish_time_us=to_microseconds(datetime.now(UTC)),
