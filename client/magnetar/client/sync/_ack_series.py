@@ -51,7 +51,7 @@ class AckSeries:
             return
         futures, messages = zip(*taken, strict=True)
         try:
-            self._outcomes.follow_all(list(futures), self._ack(max(messages, key=_INDEX))._group)
+            self._outcomes.follow_all(futures, self._ack(max(messages, key=_INDEX))._group)
         except MagnetarError as error:
             for future in futures:
                 self._outcomes.refuse(future, error)
