@@ -22,6 +22,7 @@ from magnetar.client._schema.avro_resolution import ParsedAvro, resolved
 from magnetar.client._schema.differences import BadValue, check_unchanged, is_equal, shown
 from magnetar.client._schema.json_numbers import SchemaNumber, may_be_rounded, rounded_numbers, with_exact_decimals
 from magnetar.client._schema.json_patterns import with_python_patterns
+from magnetar.client._schema.plain_models import plain_model
 from magnetar.client.errors import InvalidArgument, SchemaMismatch
 from magnetar.client.message import Message
 from magnetar.client.schema import (
@@ -148,7 +149,7 @@ class ModelValues(Values):
     """Encodes and decodes Pydantic models, dataclasses, unions of these, and the values of a `TypeAdapter`.
 
     Aliases, validators and serializers can change a value in any way, so each encoded value is decoded again and
-    compared with the original.
+    compared with the original. Only the values of plain models need no comparison (see `plain_models.py`).
     """
 
     def __init__(self, model: Any) -> None:
@@ -162,8 +163,11 @@ class ModelValues(Values):
         self._adapter = adapter
         core_schema = getattr(adapter, "core_schema", None) or getattr(model, "__pydantic_core_schema__", {})
         self._has_decimals = "'decimal'" in repr(dict(core_schema))
+        self._plain = plain_model(self._model)
 
     def encoded(self, value: Any) -> bytes:
+        if self._plain is not None and (data := self._plain.encoded(value)) is not None:
+            return data
         if self._model is None:
             value = self._validated(self._validate, value)
         elif not isinstance(value, self._model):
