@@ -30,6 +30,16 @@ async def test_each_key_is_read_in_order_across_a_split_and_a_merge(archived: Ar
     assert duckdb.connect().from_arrow(topic.to_arrow()).count("*").fetchall() == [(topic.messages,)] == [(116,)]
 
 
+async def test_small_batches_are_read_as_through_a_broker(archived: ArchivedCluster) -> None:
+    options = [{}, {"key": "a"}, {"properties": {"p": "ü"}}, {"event_time": datetime(2001, 2, 3, tzinfo=UTC)}, {}]
+    async with archived.client.producer("orders") as producer:
+        for size_bytes, some in zip((0, 3, 20_000, 300, 5) * 2, (*options, *options[::-1]), strict=True):
+            await producer.send(b"x" * size_bytes, **some)
+            await producer.send(b"y", **some)
+    await archived.evict()
+    assert archived.archived_rows() == await archived.rows()
+
+
 @pytest.mark.slow
 async def test_a_time_range_is_exact_and_reads_only_its_objects(archived: ArchivedCluster) -> None:
     rows = await archived.rows()

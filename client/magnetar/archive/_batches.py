@@ -1,8 +1,10 @@
 """Converts the entries of an archive to Arrow record batches."""
 
+from array import array
 from bisect import bisect_left
 from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING
+from itertools import batched, groupby, repeat
+from typing import TYPE_CHECKING, NamedTuple
 
 import pyarrow as pa
 
@@ -11,8 +13,8 @@ from magnetar.client._tooling import arrow
 from magnetar.client.errors import ArchiveDamaged
 from magnetar.tier.objects import ArchivedEntry, DamagedObject
 from magnetar.tier.survey import Gap, ShardObjects, Span
-from magnetar.wire.batch import BatchBody, MalformedBatch
-from magnetar.wire.entry import MalformedEntry, split_entry
+from magnetar.wire.batch import BatchBody, MalformedBatch, joined_to_arrow
+from magnetar.wire.entry import EntryBatch, MalformedEntry, split_entry
 
 if TYPE_CHECKING:
     from magnetar.archive._values import ValueColumn
@@ -20,8 +22,16 @@ if TYPE_CHECKING:
 JOINED_BYTES = 4 << 20
 JOINED_BATCHES_MAX = 1024
 """The limits for joining stored batches into one Arrow batch. Query engines are slow with many small batches."""
+SMALL_BYTES = 16 << 10
+"""Stored batches of up to this unpacked size are converted together."""
 
 Shards = Sequence[tuple[ShardObjects, Span]]
+
+
+class _Stored(NamedTuple):
+    batch: EntryBatch
+    body: BatchBody
+    publish_time_us: int
 
 
 def record_batches(shards: Shards, times: range, values: ValueColumn | None) -> pa.RecordBatchReader:
@@ -35,9 +45,9 @@ def _stored_batches(shards: Shards, times: range, values: ValueColumn | None) ->
         for shard, span in shards:
             reads = _reads(shard, span, times)
             while (entries := portal.run(_next(reads))) is not None:
-                for entry in entries:
-                    if entry.info.publish_time_us in times:
-                        yield from _converted(shard.shard_id, entry, values)
+                wanted = [entry for entry in entries if entry.info.publish_time_us in times]
+                for group in _groups(_decoded(shard.shard_id, wanted)):
+                    yield _converted(shard.shard_id, group, values)
 
 
 async def _next(reads: AsyncIterator[list[ArchivedEntry]]) -> list[ArchivedEntry] | None:
@@ -69,19 +79,41 @@ def _damaged(reason: str, name: str) -> ArchiveDamaged:
     return ArchiveDamaged(f"{reason}: put back a copy of it, or run `magnetar tier verify TOPIC` (object=`{name}`)")
 
 
-def _converted(shard_id: int, entry: ArchivedEntry, values: ValueColumn | None) -> Iterator[pa.RecordBatch]:
+def _decoded(shard_id: int, entries: Iterable[ArchivedEntry]) -> Iterator[_Stored]:
+    for entry in entries:
+        try:
+            for batch in split_entry(entry.payload)[1]:
+                yield _Stored(batch, BatchBody(batch.batch, selection=batch.selection), entry.info.publish_time_us)
+        except (MalformedEntry, MalformedBatch) as error:
+            raise _undecodable(error, shard_id, entry.info.first_offset) from None
+
+
+def _groups(batches: Iterable[_Stored]) -> Iterator[Sequence[_Stored]]:
+    """Groups consecutive small batches, because creating Arrow's columns costs as much as copying 100 kB."""
+    for is_small, some in groupby(
+        batches, lambda one: not one.body.selection and one.body.unpacked_bytes <= SMALL_BYTES
+    ):
+        yield from batched(some, JOINED_BATCHES_MAX if is_small else 1, strict=False)
+
+
+def _converted(shard_id: int, group: Sequence[_Stored], values: ValueColumn | None) -> pa.RecordBatch:
+    offsets, times_us = array("q"), array("q")
+    for stored, _, time_us in group:
+        offsets.extend(range(stored.first_offset, stored.end_offset))
+        times_us.extend(repeat(time_us, stored.count))
     try:
-        for stored in split_entry(entry.payload)[1]:
-            body, offsets = (
-                BatchBody(stored.batch, selection=stored.selection),
-                range(stored.first_offset, stored.end_offset),
-            )
-            batch = arrow.record_batch(body, shard_id, offsets, entry.info.publish_time_us)
-            yield batch if values is None else batch.append_column(values.field, values.of(shard_id, stored))
-    except (MalformedEntry, MalformedBatch) as error:
-        raise ArchiveDamaged(
-            f"a stored batch cannot be decoded: {error} (shard=`{shard_id}` offset=`{entry.info.first_offset}`)"
-        ) from None
+        batch = arrow.with_places(joined_to_arrow([one.body for one in group]), shard_id, offsets, times_us)
+        if values is None:
+            return batch
+        return batch.append_column(values.field, values.of(shard_id, [one.batch for one in group], offsets))
+    except MalformedBatch as error:
+        for one in group if len(group) > 1 else ():
+            _converted(shard_id, [one], values)  # This names the damaged batch.
+        raise _undecodable(error, shard_id, offsets[0]) from None
+
+
+def _undecodable(error: ValueError, shard_id: int, offset: int) -> ArchiveDamaged:
+    return ArchiveDamaged(f"a stored batch cannot be decoded: {error} (shard=`{shard_id}` offset=`{offset}`)")
 
 
 def _joined(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:

@@ -1,12 +1,13 @@
 """Decodes payloads with a topic's archived schemas, into the types that pipelines use."""
 
+from collections.abc import Sequence
 from functools import partial
 
 import pyarrow as pa
 
 from magnetar.client._tooling.schemas import WriterSchema, decoded_payload, values_of, with_references
 from magnetar.client.errors import InvalidArgument, SchemaMismatch
-from magnetar.client.message import unpickled
+from magnetar.client.message import Message, unpickled
 from magnetar.client.schema import Schema
 from magnetar.pipelines._model.columns import INDEX, TopicColumns, to_rows
 from magnetar.pipelines._model.schema_columns import columns_in
@@ -37,21 +38,23 @@ class ValueColumn:
         types = {name: arrow_type(type) for name, type in self._columns.types.items()}
         self.field = pa.field("value", pa.struct(types))
 
-    def of(self, shard_id: int, stored: EntryBatch) -> pa.Array:
-        """Returns the values of a batch, with null for each tombstone. Raises SchemaMismatch."""
-        batch = unpickled(self._topic, shard_id, bytes(stored.batch), 0, 0, stored.selection, None)
-        batch.decode = self._decode
-        table, failures = to_rows(self._columns, [row_of(message) for message in batch], stored=True)
+    def of(self, shard_id: int, batches: Sequence[EntryBatch], offsets: Sequence[int]) -> pa.Array:
+        """Returns the values of the batches' messages, with null for each tombstone. Raises SchemaMismatch."""
+        messages: list[Message] = []
+        for stored in batches:
+            batch = unpickled(self._topic, shard_id, bytes(stored.batch), 0, 0, stored.selection, None)
+            batch.decode = self._decode
+            messages += batch
+        table, failures = to_rows(self._columns, list(map(row_of, messages)), stored=True)
         if failures:
             index, reason = failures[0]
             raise SchemaMismatch(
-                f"{reason}: read the column `payload` instead (shard=`{shard_id}` "
-                f"offset=`{stored.first_offset + index}`)"
+                f"{reason}: read the column `payload` instead (shard=`{shard_id}` offset=`{offsets[index]}`)"
             )
         fields = [table[name].combine_chunks() for name in self._columns.types]
         values = pa.StructArray.from_arrays(fields, fields=list(self.field.type))
         rows = {index: row for row, index in enumerate(table[INDEX].to_pylist())}
-        return values.take(pa.array(map(rows.get, range(stored.count)), pa.int64()))
+        return values.take(pa.array(map(rows.get, range(len(offsets))), pa.int64()))
 
 
 def _compiled(schema: schemas_pb2.Schema) -> schemas_pb2.Schema:

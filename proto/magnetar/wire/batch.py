@@ -101,6 +101,7 @@ __all__ = [
     "encode_part",
     "extension_of",
     "extensions",
+    "joined_to_arrow",
     "kafka_records_of",
     "may_have_event_times",
     "may_have_tombstones",
@@ -625,6 +626,17 @@ class BatchBody:
         from magnetar.wire import arrow
 
         return arrow.record_batch(self._block, self.payload_offsets, self.selection)
+
+
+def joined_to_arrow(bodies: Sequence[BatchBody]) -> pyarrow.RecordBatch:
+    """Like `BatchBody.to_arrow` for all messages of several batches, which costs much less than converting each."""
+    from magnetar.wire import arrow
+
+    if len(bodies) == 1:
+        return bodies[0].to_arrow()
+    assert not any(body.selection for body in bodies)
+    block = columnar.join_blocks([body._block for body in bodies])
+    return arrow.record_batch(block, array("i", accumulate(block.payload_lengths, initial=0)), selection.ALL)
 
 
 def decode_single(data: bytes) -> Single | None:

@@ -21,7 +21,12 @@ SCHEMA = pa.schema(
 
 def record_batch(body: BatchBody, shard: int, offsets: Sequence[int], publish_time_us: int) -> pa.RecordBatch:
     """Returns the messages of a batch with the columns of `SCHEMA`."""
+    return with_places(body.to_arrow(), shard, offsets, array("q", [publish_time_us]) * len(offsets))
+
+
+def with_places(messages: pa.RecordBatch, shard: int, offsets: Sequence[int], times_us: array[int]) -> pa.RecordBatch:
+    """Adds the publish times, the shard and the offsets to the result of `BatchBody.to_arrow`."""
     count = len(offsets)
-    offset_column = pa.Array.from_buffers(pa.int64(), count, [None, pa.py_buffer(array("q", offsets))])
-    places = pa.repeat(pa.scalar(publish_time_us, TIME), count), pa.repeat(pa.scalar(shard), count), offset_column
-    return pa.RecordBatch.from_arrays([*body.to_arrow().columns, *places], schema=SCHEMA)
+    numbers = (TIME, times_us), (pa.int64(), array("q", [shard]) * count), (pa.int64(), array("q", offsets))
+    places = [pa.Array.from_buffers(kind, count, [None, pa.py_buffer(column)]) for kind, column in numbers]
+    return pa.RecordBatch.from_arrays([*messages.columns, *places], schema=SCHEMA)
