@@ -15,6 +15,7 @@ from magnetar.rpc.version import VERSION
 
 INTERRUPTED = 130
 SERVERS = ("standalone", "metadata", "bookie", "broker", "console", "gateway")
+WITH_USER_CODE = ("run", "pipelines")
 
 GC_THRESHOLDS = (50_000, 20, 20)
 """Makes the garbage collector run rarely, as in brokers and bookies.
@@ -38,6 +39,8 @@ def main() -> None:
     code: int | None = None
     if sys.argv[1:] and sys.argv[1] in SERVERS:
         atexit.register(lambda: _skip_finalization(code))  # It runs after the functions that are registered later.
+    elif sys.argv[1:] and sys.argv[1] not in WITH_USER_CODE:
+        atexit.register(gc.freeze)  # Collecting the garbage at the exit would take a quarter of a short command's time.
     try:
         # Imported here, so that Ctrl-C during the import is also handled.
         from magnetar.cli.verbs import run_command_line

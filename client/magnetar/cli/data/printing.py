@@ -67,6 +67,7 @@ class Stdout:
         mode = os.fstat(self._descriptor).st_mode
         self.is_pipe = CAN_INSPECT_PIPES and (stat.S_ISFIFO(mode) or stat.S_ISSOCK(mode))
         self._is_socket = stat.S_ISSOCK(mode)
+        self._no_wait: int = getattr(os, "RWF_NOWAIT", 0)
         self.written_bytes = 0
 
     def check(self) -> None:
@@ -88,10 +89,23 @@ class Stdout:
         while rest:
             while self.is_pipe and not self._poll(select.POLLOUT):
                 await self._writable()
-            # A writable pipe accepts PIPE_BUF bytes without blocking.
-            written = _write_now(self._descriptor, rest[: select.PIPE_BUF] if self.is_pipe else rest)
+            written = self._fill_pipe(rest) if self.is_pipe else _write_now(self._descriptor, rest)
             self.written_bytes += written
             rest = rest[written:]
+
+    def _fill_pipe(self, data: memoryview) -> int:
+        """Writes to a writable pipe without blocking, and returns the number of bytes written.
+
+        The pipe cannot be made non-blocking, because other processes may share it.
+        """
+        if self._no_wait:
+            try:
+                return os.pwritev(self._descriptor, [data], -1, self._no_wait)
+            except BlockingIOError:
+                pass
+            except OSError:  # Older kernels and named pipes lack the flag. The next write reports any other error.
+                self._no_wait = 0
+        return _write_now(self._descriptor, data[: select.PIPE_BUF])  # Every writable pipe accepts this much.
 
     async def while_read(self, work: Awaitable[T]) -> T:
         """Returns the result of `work`. Raises BrokenPipeError soon after the reader closes the pipe."""
