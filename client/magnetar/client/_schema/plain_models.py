@@ -24,7 +24,7 @@ _HARMLESS_KEYS = {
     *("default", "default_factory", "default_factory_takes_data"),
 }
 """The keys of Pydantic's core schemas that change no value. Any other key rules a model out, unless it is unused."""
-_UNUSED = ("custom_init", False), ("root_model", False), ("computed_fields", [])
+_UNUSED: tuple[tuple[str, object], ...] = ("custom_init", False), ("root_model", False), ("computed_fields", [])
 _HARMLESS_SETTINGS = {"title", "extra_fields_behavior", "strict", "from_attributes"}
 
 
