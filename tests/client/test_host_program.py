@@ -12,8 +12,8 @@ from magnetar.client import EARLIEST, LATEST, After, Backoff, ClientClosed, Inva
 from magnetar.client._consumer.stop_signals import calling_on
 from magnetar.client._core.dead_letters import reason_of
 from magnetar.client._producer.scheduled import due_time_us
-from magnetar.client._transport.lookup import _may_be_typo
 from magnetar.client.positions import parsed_position
+from magnetar.wire.names import may_be_typo
 
 
 @pytest.fixture
@@ -138,6 +138,7 @@ async def test_a_reader_without_a_stop_creates_its_topic(client):
 
 
 def test_numbered_topics_and_topics_of_other_tenants_are_not_taken_for_typos():
-    assert _may_be_typo("a/b/ordrs", "a/b/orders")
-    assert not _may_be_typo("a/b/device-10", "a/b/device-1")
-    assert not _may_be_typo("a/b/orders", "other/b/orders")
+    assert may_be_typo("a/b/ordrs", "a/b/orders")
+    assert not may_be_typo("a/b/device-10", "a/b/device-1")
+    assert not any(may_be_typo(f"a/b/{name}", "a/b/jobs") for name in ("jobs2", "jobs-2", "jobs.v2"))
+    assert not may_be_typo("a/b/orders", "other/b/orders")

@@ -48,6 +48,7 @@ NON_PERSISTENT = "%non-persistent"
 NON_DURABLE = "%non-durable"
 """Ends the name of a subscription that is deleted when its last Pulsar consumer has left."""
 
+_NUMBER = re.compile(r"(?:[-_.]v?)?\d+")
 _NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,248}", re.ASCII)
 _NOT_IN_NAMES = re.compile(r"^[.-]|[^A-Za-z0-9_.-]")
 _DIGEST = re.compile(r"[0-9a-f]{32}")
@@ -175,6 +176,15 @@ def split_replies(topic: str) -> tuple[str, str] | None:
     """Returns the arguments of `replies_of` for the name of a reply topic, and None for any other name."""
     source, infix, digest = topic.rpartition(REPLIES_INFIX)
     return (source, digest) if infix and _DIGEST.fullmatch(digest) else None
+
+
+def may_be_typo(topic: str, similar: str) -> bool:
+    """Returns whether a new topic's full name may be a misspelling of the existing topic `similar`.
+
+    It is not if the topics belong to different tenants, or differ only in numbers, like jobs, jobs2 and jobs-v3.
+    """
+    is_same_tenant = topic.partition("/")[0] == similar.partition("/")[0]
+    return is_same_tenant and _NUMBER.sub("", topic) != _NUMBER.sub("", similar)
 
 
 def _shown(value: str) -> str:

@@ -27,6 +27,7 @@ from magnetar.cli.framework.command import (
 from magnetar.cli.framework.output import note
 from magnetar.cli.framework.position import parse_start, parse_where
 from magnetar.cli.framework.waiting import explaining_reads
+from magnetar.wire.names import may_be_typo
 from magnetar.wire.topic_patterns import is_pattern
 
 if TYPE_CHECKING:
@@ -124,9 +125,10 @@ async def _report_what_exists(client: Client, options: PrintOptions, *, from_giv
             note(f"subscription {options.subscription} is new, and begins at the oldest unfinished message")
         return
     except TopicNotFound as unknown:
-        meant = re.search(r"did you mean .*?\?", str(unknown))
+        meant = re.search(r"did you mean (.*?)\? topic=`(.*?)`", str(unknown))
         if may_create:
-            note(f"{options.topic} is a new topic" + (f": {meant[0]}" if meant else ""))
+            hint = f": did you mean {meant[1]}?" if meant and may_be_typo(meant[2], meant[1]) else ""
+            note(f"{options.topic} is a new topic{hint}")
         return
     if from_given:
         note(

@@ -24,6 +24,7 @@ from magnetar.client._transport.rpc import BROKER_SERVICE
 from magnetar.client.errors import TopicNotFound
 from magnetar.runtime.shielding import shield
 from magnetar.v1 import broker_pb2, metadata_pb2
+from magnetar.wire.names import may_be_typo
 
 CONFIRM_S = 0.5
 """How long a broker has to confirm that it owns a shard. After that the client assumes that the broker hangs."""
@@ -196,7 +197,7 @@ class Layouts:
             if not create or purpose:
                 raise
             similar = re.search(r"did you mean (.*?)\?", str(missing))
-            if similar and _may_be_typo(topic, similar[1]):
+            if similar and may_be_typo(topic, similar[1]):
                 log.warning("a new topic is created: topic=`%s`; did you mean `%s`?", topic, similar[1])
             else:
                 log.info("a new topic is created: topic=`%s`", topic)
@@ -328,12 +329,3 @@ class Layouts:
         if layout.topic in self._listeners:
             self._pushed[layout.topic] = layout
             self._notify(layout.topic, layout)
-
-
-def _may_be_typo(topic: str, similar: str) -> bool:
-    """Returns whether a new topic's name may be a misspelling of the existing topic `similar`.
-
-    It is not if the topics belong to different tenants, or differ only in their numbers, like device-7 and device-8.
-    """
-    is_same_tenant = topic.partition("/")[0] == similar.partition("/")[0]
-    return is_same_tenant and re.sub(r"\d+", "0", topic) != re.sub(r"\d+", "0", similar)
