@@ -20,7 +20,7 @@ from magnetar.broker.health.copies import CopyFindings
 from magnetar.broker.health.racks import RackFindings
 from magnetar.broker.health.summaries import ShardSummary
 from magnetar.broker.stats.blocked_recovery import awaited_bookies, waiting_for
-from magnetar.broker.stats.control_texts import health_notice
+from magnetar.broker.stats.control_texts import pause_notice
 from magnetar.catalog.placement import ReplicationsInUse
 from magnetar.ledger.placement.ensemble import lacks_racks
 from magnetar.ledger.quorum import is_recoverable
@@ -348,12 +348,10 @@ class Findings:
     def _subscription_notices(self) -> list[Finding]:
         """A paused subscription is reported as paused, and not for lacking consumers or for leaving messages unread."""
         paused = {key for key, one in self.controls.items() if one.paused_us}
-        notices = []
-        for keys in (paused, self.controls.keys() - paused):
-            found = [
-                Finding(health_notice(*key, self.controls[key]), "subscription", key[1], key[0]) for key in sorted(keys)
-            ]
-            notices += _limited(found, "subscription")
+        found = [
+            Finding(pause_notice(*key, self.controls[key]), "subscription", key[1], key[0]) for key in sorted(paused)
+        ]
+        notices = _limited(found, "subscription")
         held = [(topic, name, size) for (topic, name), size in self.held_bytes.most_common() if size]
         large = [(topic, name, size) for topic, name, size in held if name != REDRIVE and size >= HELD_BYTES_MIN]
         notices += _limited([_unattended(*one) for one in large if one[:2] not in paused], "subscription")

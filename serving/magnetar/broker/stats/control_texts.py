@@ -20,17 +20,9 @@ PAUSED, RATE, CONCURRENCY, NO_CONSUMER = "paused", "subscription-rate", "concurr
 """The codes of causes."""
 
 
-def health_notice(topic: str, name: str, controls: DeliveryControls) -> str:
-    """Describes controls whose pause, if they have one, has not ended."""
-    limits = " and ".join(
-        [f"a rate of {message_rate_text(controls.rate_per_s)}"] * bool(controls.rate_per_s)
-        + [f"a concurrency of {controls.concurrency:,}"] * bool(controls.concurrency)
-    )
-    subject = f"subscription {name} of topic {topic}"
-    if not controls.paused_us:
-        return f"{subject} is limited to {limits}: {_command('limit', topic, name)} shows or changes its limits"
-    also = f", and is limited to {limits}" if limits else ""
-    return f"{subject} is {_pause(controls)}{also}: {_command('resume', topic, name)} resumes it"
+def pause_notice(topic: str, name: str, controls: DeliveryControls) -> str:
+    """Describes a pause that has not ended."""
+    return f"subscription {name} of topic {topic} is {_pause(controls)}: {_command('resume', topic, name)} resumes it"
 
 
 def with_controls(
