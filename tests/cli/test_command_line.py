@@ -153,6 +153,7 @@ def test_a_name_that_is_new_or_not_there_is_said_on_stderr(cluster: Any) -> None
     assert "is new, and begins at the oldest unfinished message" in fresh.err
     typo = cluster.call("consume", "hitns", "-g", "s", "-e", "-o", "earliest")
     assert (typo.code, typo.out, typo.err) == (0, "", "hitns is a new topic: did you mean public/default/hints?\n")
+    assert cluster.call("consume", "hints2", "-g", "s", "-e", "-o", "earliest").err == "hints2 is a new topic\n"
     assert cluster.call("topics", "list", "hints").err == "no topic is in hints: name a tenant or tenant/namespace\n"
 
 
@@ -393,7 +394,7 @@ def test_subscriptions_are_listed_described_moved_and_deleted(cluster: Any) -> N
     [summary] = asked(cluster, "subscriptions", "list", "subs")
     assert summary == {
         "subscription": "s", "type": "stream", "backlog_messages": 4, "consumers": 0, "uncounted_shards": 0,
-        "where": None, "paused": None, "rate": None, "concurrency": None,
+        "where": None, "paused": None, "rate": None, "concurrency": None, "fair": False, "per_key": None,
     }  # fmt: skip
 
     description = asked(cluster, "subscriptions", "describe", "subs", "s")

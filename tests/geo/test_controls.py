@@ -83,8 +83,23 @@ async def test_a_standby_that_ignores_them_gets_acknowledgements_but_no_switch(r
     assert await controls(regions.west) == (None, 1000, None)
 
 
+async def test_a_fair_queue_is_unprotected_until_the_standby_may_store_its_limits(regions, east, monkeypatch):
+    with monkeypatch.context() as patch:
+        for broker in regions.west.brokers:
+            patch.setattr(broker.geo.subscriptions._exchange, "_features", ())
+        patch.setattr("magnetar.broker.geo.control.switching.CHECKS_MAX", 1)
+        await east.subscriptions.limit(TOPIC, BILLING, rate=1000, per_key=2)
+        with pytest.raises(OperationRefused, match="unprotected"):
+            await east.geo.switch(NAMESPACE, "west")
+        assert not (await record_of(regions.west)).controls.is_fair
+    await east.geo.switch(NAMESPACE, "west")
+    found = await (await regions.west.client()).admin.subscriptions.describe(TOPIC, BILLING)
+    assert (found.type, found.fair, found.per_key) == ("queue", True, 2)
+
+
 async def test_they_are_in_a_backup_of_the_metadata(regions, east):
-    await east.subscriptions.limit(TOPIC, BILLING, rate=5, concurrency=2)
+    await east.subscriptions.limit(TOPIC, BILLING, rate=5, concurrency=2, per_key=3)
     paused = (await east.subscriptions.pause(TOPIC, BILLING)).paused
     await restore_backup(regions.east, regions.east.store.inner)
     assert await controls(regions.east) == (paused, 5, 2)
+    assert (await record_of(regions.east)).controls.per_key == 3

@@ -572,7 +572,7 @@ class Subscriptions(GroupOffsetCalls, ControlCalls):
                 s.consumers,
                 s.uncounted_shards,
                 where_of(s.where),
-                *controls_of(s.controls),
+                **controls_of(s.controls),
             )
             for s in response.subscriptions
         ]

@@ -28,7 +28,22 @@ def control_facts(subscription: Controlled) -> list[tuple[str, str]]:
         facts.append(("rate", f"at most {message_rate_text(subscription.rate)}"))
     if subscription.concurrency:
         facts.append(("concurrency", f"at most {subscription.concurrency:,}"))
+    if subscription.fair:
+        facts.append(("fair", "by key"))
+    if subscription.per_key:
+        facts.append(("per key", f"at most {subscription.per_key:,}"))
     return facts
+
+
+def limit_rows(subscription: Controlled) -> list[tuple[str, str]]:
+    """Returns the name and the value of each limit. Only a fair queue has rows about its keys."""
+    rows = [
+        ("rate", message_rate_text(subscription.rate) if subscription.rate else "no limit"),
+        ("concurrency", f"{subscription.concurrency:,}" if subscription.concurrency else "no limit"),
+    ]
+    if subscription.fair:
+        rows += [("fair", "yes"), ("per-key", f"{subscription.per_key:,}" if subscription.per_key else "no limit")]
+    return rows
 
 
 def control_summary(subscription: Controlled) -> str:
@@ -38,8 +53,10 @@ def control_summary(subscription: Controlled) -> str:
         pause and f"paused by {pause.by} {pause_end(pause)}",
         rate and f"rate {message_rate_text(rate)}",
         concurrency and f"concurrency {concurrency:,}",
+        subscription.fair and "fair",
+        subscription.per_key and f"{subscription.per_key:,} per key",
     ]
-    return "; ".join(part for part in parts if part)
+    return "; ".join(part for part in parts if isinstance(part, str))
 
 
 def _time(time: datetime) -> str:

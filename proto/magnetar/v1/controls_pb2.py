@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from magnetar.v1 import metadata_pb2 as magnetar_dot_v1_dot_metadata__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1amagnetar/v1/controls.proto\x12\x0bmagnetar.v1\x1a\x1amagnetar/v1/metadata.proto\"{\n\x18PauseSubscriptionRequest\x12\r\n\x05topic\x18\x01 \x01(\t\x12\x14\n\x0csubscription\x18\x02 \x01(\t\x12\x13\n\x0b\x64uration_ms\x18\x03 \x01(\x04\x12\x14\n\x0conly_extends\x18\x04 \x01(\x08\x12\x0f\n\x07\x64ry_run\x18\x05 \x01(\x08\"]\n\x19PauseSubscriptionResponse\x12/\n\x08\x63ontrols\x18\x01 \x01(\x0b\x32\x1d.magnetar.v1.DeliveryControls\x12\x0f\n\x07notices\x18\x02 \x03(\t\"Q\n\x19ResumeSubscriptionRequest\x12\r\n\x05topic\x18\x01 \x01(\t\x12\x14\n\x0csubscription\x18\x02 \x01(\t\x12\x0f\n\x07\x64ry_run\x18\x03 \x01(\x08\"0\n\x1aResumeSubscriptionResponse\x12\x12\n\nwas_paused\x18\x01 \x01(\x08\"\xa2\x01\n\x18LimitSubscriptionRequest\x12\r\n\x05topic\x18\x01 \x01(\t\x12\x14\n\x0csubscription\x18\x02 \x01(\t\x12\x17\n\nrate_per_s\x18\x03 \x01(\x01H\x00\x88\x01\x01\x12\x18\n\x0b\x63oncurrency\x18\x04 \x01(\rH\x01\x88\x01\x01\x12\x0f\n\x07\x64ry_run\x18\x05 \x01(\x08\x42\r\n\x0b_rate_per_sB\x0e\n\x0c_concurrency\"\xd0\x01\n\x19LimitSubscriptionResponse\x12/\n\x08\x63ontrols\x18\x01 \x01(\x0b\x32\x1d.magnetar.v1.DeliveryControls\x12\x0f\n\x07notices\x18\x02 \x03(\t\x12\x42\n\x06places\x18\x03 \x03(\x0b\x32\x32.magnetar.v1.LimitSubscriptionResponse.PlacesEntry\x1a-\n\x0bPlacesEntry\x12\x0b\n\x03key\x18\x01 \x01(\x04\x12\r\n\x05value\x18\x02 \x01(\r:\x02\x38\x01\"\xb1\x01\n\x11TakeTokensRequest\x12\r\n\x05topic\x18\x01 \x01(\t\x12\x10\n\x08shard_id\x18\x02 \x01(\x04\x12\x17\n\x0fsubscription_id\x18\x03 \x01(\x04\x12/\n\x08\x63ontrols\x18\x04 \x01(\x0b\x32\x1d.magnetar.v1.DeliveryControls\x12\x11\n\tfor_shard\x18\x05 \x01(\x04\x12\x0e\n\x06wanted\x18\x06 \x01(\r\x12\x0e\n\x06unused\x18\x07 \x01(\r\"%\n\x12TakeTokensResponse\x12\x0f\n\x07granted\x18\x01 \x01(\rb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1amagnetar/v1/controls.proto\x12\x0bmagnetar.v1\x1a\x1amagnetar/v1/metadata.proto\"{\n\x18PauseSubscriptionRequest\x12\r\n\x05topic\x18\x01 \x01(\t\x12\x14\n\x0csubscription\x18\x02 \x01(\t\x12\x13\n\x0b\x64uration_ms\x18\x03 \x01(\x04\x12\x14\n\x0conly_extends\x18\x04 \x01(\x08\x12\x0f\n\x07\x64ry_run\x18\x05 \x01(\x08\"]\n\x19PauseSubscriptionResponse\x12/\n\x08\x63ontrols\x18\x01 \x01(\x0b\x32\x1d.magnetar.v1.DeliveryControls\x12\x0f\n\x07notices\x18\x02 \x03(\t\"Q\n\x19ResumeSubscriptionRequest\x12\r\n\x05topic\x18\x01 \x01(\t\x12\x14\n\x0csubscription\x18\x02 \x01(\t\x12\x0f\n\x07\x64ry_run\x18\x03 \x01(\x08\"0\n\x1aResumeSubscriptionResponse\x12\x12\n\nwas_paused\x18\x01 \x01(\x08\"\xe2\x01\n\x18LimitSubscriptionRequest\x12\r\n\x05topic\x18\x01 \x01(\t\x12\x14\n\x0csubscription\x18\x02 \x01(\t\x12\x17\n\nrate_per_s\x18\x03 \x01(\x01H\x00\x88\x01\x01\x12\x18\n\x0b\x63oncurrency\x18\x04 \x01(\rH\x01\x88\x01\x01\x12\x0f\n\x07\x64ry_run\x18\x05 \x01(\x08\x12\x12\n\x04\x66\x61ir\x18\xad\x05 \x01(\x08H\x02\x88\x01\x01\x12\x15\n\x07per_key\x18\xae\x05 \x01(\rH\x03\x88\x01\x01\x42\r\n\x0b_rate_per_sB\x0e\n\x0c_concurrencyB\x07\n\x05_fairB\n\n\x08_per_key\"\xd0\x01\n\x19LimitSubscriptionResponse\x12/\n\x08\x63ontrols\x18\x01 \x01(\x0b\x32\x1d.magnetar.v1.DeliveryControls\x12\x0f\n\x07notices\x18\x02 \x03(\t\x12\x42\n\x06places\x18\x03 \x03(\x0b\x32\x32.magnetar.v1.LimitSubscriptionResponse.PlacesEntry\x1a-\n\x0bPlacesEntry\x12\x0b\n\x03key\x18\x01 \x01(\x04\x12\r\n\x05value\x18\x02 \x01(\r:\x02\x38\x01\"\xb1\x01\n\x11TakeTokensRequest\x12\r\n\x05topic\x18\x01 \x01(\t\x12\x10\n\x08shard_id\x18\x02 \x01(\x04\x12\x17\n\x0fsubscription_id\x18\x03 \x01(\x04\x12/\n\x08\x63ontrols\x18\x04 \x01(\x0b\x32\x1d.magnetar.v1.DeliveryControls\x12\x11\n\tfor_shard\x18\x05 \x01(\x04\x12\x0e\n\x06wanted\x18\x06 \x01(\r\x12\x0e\n\x06unused\x18\x07 \x01(\r\"%\n\x12TakeTokensResponse\x12\x0f\n\x07granted\x18\x01 \x01(\rb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -43,13 +43,13 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_RESUMESUBSCRIPTIONRESPONSE']._serialized_start=374
   _globals['_RESUMESUBSCRIPTIONRESPONSE']._serialized_end=422
   _globals['_LIMITSUBSCRIPTIONREQUEST']._serialized_start=425
-  _globals['_LIMITSUBSCRIPTIONREQUEST']._serialized_end=587
-  _globals['_LIMITSUBSCRIPTIONRESPONSE']._serialized_start=590
-  _globals['_LIMITSUBSCRIPTIONRESPONSE']._serialized_end=798
-  _globals['_LIMITSUBSCRIPTIONRESPONSE_PLACESENTRY']._serialized_start=753
-  _globals['_LIMITSUBSCRIPTIONRESPONSE_PLACESENTRY']._serialized_end=798
-  _globals['_TAKETOKENSREQUEST']._serialized_start=801
-  _globals['_TAKETOKENSREQUEST']._serialized_end=978
-  _globals['_TAKETOKENSRESPONSE']._serialized_start=980
-  _globals['_TAKETOKENSRESPONSE']._serialized_end=1017
+  _globals['_LIMITSUBSCRIPTIONREQUEST']._serialized_end=651
+  _globals['_LIMITSUBSCRIPTIONRESPONSE']._serialized_start=654
+  _globals['_LIMITSUBSCRIPTIONRESPONSE']._serialized_end=862
+  _globals['_LIMITSUBSCRIPTIONRESPONSE_PLACESENTRY']._serialized_start=817
+  _globals['_LIMITSUBSCRIPTIONRESPONSE_PLACESENTRY']._serialized_end=862
+  _globals['_TAKETOKENSREQUEST']._serialized_start=865
+  _globals['_TAKETOKENSREQUEST']._serialized_end=1042
+  _globals['_TAKETOKENSRESPONSE']._serialized_start=1044
+  _globals['_TAKETOKENSRESPONSE']._serialized_end=1081
 # @@protoc_insertion_point(module_scope)

@@ -46,18 +46,22 @@ class ResumeSubscriptionResponse(_message.Message):
     def __init__(self, was_paused: bool = ...) -> None: ...
 
 class LimitSubscriptionRequest(_message.Message):
-    __slots__ = ("topic", "subscription", "rate_per_s", "concurrency", "dry_run")
+    __slots__ = ("topic", "subscription", "rate_per_s", "concurrency", "dry_run", "fair", "per_key")
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     SUBSCRIPTION_FIELD_NUMBER: _ClassVar[int]
     RATE_PER_S_FIELD_NUMBER: _ClassVar[int]
     CONCURRENCY_FIELD_NUMBER: _ClassVar[int]
     DRY_RUN_FIELD_NUMBER: _ClassVar[int]
+    FAIR_FIELD_NUMBER: _ClassVar[int]
+    PER_KEY_FIELD_NUMBER: _ClassVar[int]
     topic: str
     subscription: str
     rate_per_s: float
     concurrency: int
     dry_run: bool
-    def __init__(self, topic: _Optional[str] = ..., subscription: _Optional[str] = ..., rate_per_s: _Optional[float] = ..., concurrency: _Optional[int] = ..., dry_run: bool = ...) -> None: ...
+    fair: bool
+    per_key: int
+    def __init__(self, topic: _Optional[str] = ..., subscription: _Optional[str] = ..., rate_per_s: _Optional[float] = ..., concurrency: _Optional[int] = ..., dry_run: bool = ..., fair: bool = ..., per_key: _Optional[int] = ...) -> None: ...
 
 class LimitSubscriptionResponse(_message.Message):
     __slots__ = ("controls", "notices", "places")

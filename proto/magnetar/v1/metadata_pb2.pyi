@@ -942,20 +942,24 @@ class CursorMove(_message.Message):
     def __init__(self, time_us: _Optional[int] = ..., only: _Optional[str] = ..., is_seek: bool = ...) -> None: ...
 
 class DeliveryControls(_message.Message):
-    __slots__ = ("changes", "paused_us", "paused_until_us", "paused_by", "rate_per_s", "concurrency")
+    __slots__ = ("changes", "paused_us", "paused_until_us", "paused_by", "rate_per_s", "concurrency", "fair", "per_key")
     CHANGES_FIELD_NUMBER: _ClassVar[int]
     PAUSED_US_FIELD_NUMBER: _ClassVar[int]
     PAUSED_UNTIL_US_FIELD_NUMBER: _ClassVar[int]
     PAUSED_BY_FIELD_NUMBER: _ClassVar[int]
     RATE_PER_S_FIELD_NUMBER: _ClassVar[int]
     CONCURRENCY_FIELD_NUMBER: _ClassVar[int]
+    FAIR_FIELD_NUMBER: _ClassVar[int]
+    PER_KEY_FIELD_NUMBER: _ClassVar[int]
     changes: int
     paused_us: int
     paused_until_us: int
     paused_by: str
     rate_per_s: float
     concurrency: int
-    def __init__(self, changes: _Optional[int] = ..., paused_us: _Optional[int] = ..., paused_until_us: _Optional[int] = ..., paused_by: _Optional[str] = ..., rate_per_s: _Optional[float] = ..., concurrency: _Optional[int] = ...) -> None: ...
+    fair: bool
+    per_key: int
+    def __init__(self, changes: _Optional[int] = ..., paused_us: _Optional[int] = ..., paused_until_us: _Optional[int] = ..., paused_by: _Optional[str] = ..., rate_per_s: _Optional[float] = ..., concurrency: _Optional[int] = ..., fair: bool = ..., per_key: _Optional[int] = ...) -> None: ...
 
 class FormerFilter(_message.Message):
     __slots__ = ("where",)

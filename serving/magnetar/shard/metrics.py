@@ -62,6 +62,8 @@ class ControlMetrics:
             gauge("paused", "1 while the subscription is paused"),
             gauge("rate_limit", "The subscription's limit on deliveries per second"),
             gauge("concurrency_limit", "The subscription's limit on outstanding deliveries"),
+            gauge("fair", "1 if the queue serves its keys in rotation"),
+            gauge("per_key_limit", "The queue's limit on the outstanding deliveries of each key"),
         )
         self._shown: set[tuple[Gauge, tuple[str, str]]] = set()
 
@@ -69,7 +71,8 @@ class ControlMetrics:
         """Sets a series for each control that is set, by topic and subscription, and removes all others."""
         shown = set()
         for key, one in controls.items():
-            for gauge, value in zip(self._gauges, (bool(one.paused_us), one.rate_per_s, one.concurrency), strict=True):
+            values = bool(one.paused_us), one.rate_per_s, one.concurrency, one.is_fair, one.per_key
+            for gauge, value in zip(self._gauges, values, strict=True):
                 if value:
                     gauge.labels(*key).set(value)
                     shown.add((gauge, key))

@@ -5,8 +5,10 @@ import math
 
 import pytest
 
-from magnetar.client import InvalidArgument, NotAuthorized, SubscriptionNotFound
+from magnetar.client import InvalidArgument, NotAuthorized, OperationRefused, SubscriptionNotFound
 from magnetar.client import connect as open_client
+from magnetar.metadata.model.codec import encode_counter
+from magnetar.metadata.store import Put
 from magnetar.v1 import common_pb2
 from magnetar.v1 import controls_pb2 as pb
 from testing.broker_world import PATIENCE_S, TOPIC, refusal
@@ -50,6 +52,42 @@ async def test_a_dry_run_changes_nothing(client):
     await subscriptions.pause(TOPIC, "mail")
     assert await subscriptions.resume(TOPIC, "mail", dry_run=True)
     assert (await subscriptions.describe(TOPIC, "mail")).paused
+
+
+async def test_a_limit_per_key_makes_a_fair_queue_that_stays_fair_without_it(client):
+    subscriptions = client.admin.subscriptions
+    await subscriptions.limit(TOPIC, "mail", per_key=4)
+    [found] = await subscriptions.list(TOPIC)
+    assert (found.type, found.fair, found.per_key) == ("queue", True, 4)
+    with pytest.raises(OperationRefused, match="remove that limit too"):
+        await subscriptions.limit(TOPIC, "mail", fair=False)
+    found = await subscriptions.limit(TOPIC, "mail", unset=["per_key"])
+    assert (found.fair, found.per_key) == (True, None)
+    assert not (await subscriptions.limit(TOPIC, "mail", fair=False)).fair
+
+
+@pytest.mark.parametrize("limits", [{"fair": True}, {"per_key": 2}])
+async def test_a_fair_queue_is_refused_at_level_12(cluster, client, limits):
+    await cluster.store.txn([], [Put(cluster.keyspace.level(), encode_counter(12))])
+    with pytest.raises(OperationRefused, match="level --raise"):
+        await client.admin.subscriptions.limit(TOPIC, "mail", rate=5, **limits)
+    assert (await client.admin.subscriptions.limit(TOPIC, "mail", concurrency=2, unset=list(limits))).rate is None
+
+
+@pytest.mark.parametrize("limits", [{"fair": True}, {"per_key": 2}])
+async def test_a_broker_that_ignores_fairness_is_refused_before_it_changes_other_limits(client, monkeypatch, limits):
+    subscriptions, call = client.admin.subscriptions, client.admin.subscriptions._call
+
+    async def without_new_fields(method, request, response):
+        known = type(request).FromString(request.SerializeToString())
+        known.ClearField("fair")
+        known.ClearField("per_key")
+        return await call(method, known, response)
+
+    monkeypatch.setattr(subscriptions, "_call", without_new_fields)
+    with pytest.raises(OperationRefused, match="upgrade the cluster"):
+        await subscriptions.limit(TOPIC, "mail", rate=5, **limits)
+    assert (await subscriptions.limit(TOPIC, "mail")).rate is None
 
 
 async def test_a_timed_pause_ends_by_itself_and_leaves_the_limits(cluster, client):
@@ -98,6 +136,7 @@ async def test_the_broker_refuses_values_that_the_client_would_not_send(calls, c
     for method, fields in [
         *(("LimitSubscription", {"rate_per_s": rate}) for rate in (math.nan, math.inf, -1, 1e-9)),
         ("LimitSubscription", {"concurrency": 2**32 - 1}),
+        ("LimitSubscription", {"per_key": 2**32 - 1}),
         ("PauseSubscription", {"duration_ms": 2**64 - 1}),
         *((method, {"subscription": name}) for method in REQUESTS for name in ("", "a/b")),
         *((method, {"topic": "a b"}) for method in REQUESTS),
@@ -110,6 +149,9 @@ async def test_the_broker_refuses_values_that_the_client_would_not_send(calls, c
 async def test_the_client_refuses_bad_values(client):
     subscriptions = client.admin.subscriptions
     for options in ({"rate": True}, {"rate": math.nan}, {"rate": "5/week"}, {"concurrency": 2.5}, {"unset": ["x"]}):
+        with pytest.raises(InvalidArgument):
+            await subscriptions.limit(TOPIC, "mail", **options)
+    for options in ({"fair": "no"}, {"per_key": True}, {"per_key": -1}, {"fair": True, "unset": ["fair"]}):
         with pytest.raises(InvalidArgument):
             await subscriptions.limit(TOPIC, "mail", **options)
     for duration in (0, -1, math.nan, math.inf, "soon"):

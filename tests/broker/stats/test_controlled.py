@@ -35,10 +35,11 @@ async def client(broker):
 
 async def series(broker, registry):
     await broker.controlled.refresh()
+    names = "paused", "rate_limit", "concurrency_limit", "fair", "per_key_limit"
     return {
         (one.labels["subscription"], name): one.value
         for family in registry.collect()
-        if (name := family.name.removeprefix("magnetar_subscription_")) in ("paused", "rate_limit", "concurrency_limit")
+        if (name := family.name.removeprefix("magnetar_subscription_")) in names
         for one in family.samples
     }
 
@@ -58,9 +59,10 @@ async def notices(client):
 async def test_only_the_controls_that_are_set_have_series(cluster, broker, registry, client):
     subscriptions = client.admin.subscriptions
     assert await series(broker, registry) == {}
-    await subscriptions.limit(TOPIC, "mail", rate="30/min", concurrency=4)
+    await subscriptions.limit(TOPIC, "mail", rate="30/min", concurrency=4, per_key=2)
     await subscriptions.pause(TOPIC, "audit", duration="1m")
     limits = {("mail", "rate_limit"): 0.5, ("mail", "concurrency_limit"): 4}
+    limits |= {("mail", "fair"): 1, ("mail", "per_key_limit"): 2}
     await eventually(lambda: len(broker.controlled.all()) == 2)
     assert await series(broker, registry) == limits | {("audit", "paused"): 1}
     cluster.ahead_us += 61_000_000
@@ -79,11 +81,9 @@ async def test_a_restarted_broker_shows_a_pause_without_opening_a_shard(cluster,
     broker = await cluster.start_broker(registry=(registry := CollectorRegistry()))
     assert await series(broker, registry) == {("mail", "paused"): 1, ("audit", "rate_limit"): 5}
     async with connect(broker.address) as client:
-        paused, limited = await notices(client)
+        [paused] = await notices(client)  # A limit is deliberate and permanent, so it is no notice.
         assert "is paused by anonymous since" in paused
         assert "until it is resumed: `magnetar subscriptions resume" in paused
-        assert "audit" in limited
-        assert "is limited to a rate of 5/s" in limited
         [cause] = await client.admin.subscriptions.explain(TOPIC, "mail", open_only=True)
         assert (cause.code, cause.messages, cause.until) == ("paused", 3, None)
         assert cause.text.endswith("until it is resumed; its backlog is 3 messages, and no consumer is connected")

@@ -22,11 +22,12 @@ async def controls(cluster, topic="t"):
 async def test_they_survive_a_crash_and_the_loss_of_the_metadata(cluster):
     subscriptions = await with_queue(cluster)
     await subscriptions.pause("t", "s")
-    await subscriptions.limit("t", "s", rate=5, concurrency=2)
+    await subscriptions.limit("t", "s", rate=5, concurrency=2, per_key=3)
     await cluster.new_broker(crash=True)
     assert await controls(cluster) == (True, 5, 2)
     await cluster.rebuild()
     assert await controls(cluster) == (True, 5, 2)
+    assert (await cluster.admin.subscriptions.describe("t", "s")).per_key == 3
 
 
 async def test_a_seek_and_its_undo_neither_end_a_pause_nor_revive_one(cluster):
@@ -66,7 +67,7 @@ async def test_a_deleted_subscription_or_topic_returns_with_its_last_ones(cluste
 
 
 async def test_a_merge_adds_those_of_the_later_topic(cluster):
-    await (await with_queue(cluster)).limit("t", "s", rate=5, concurrency=2)
+    await (await with_queue(cluster)).limit("t", "s", rate=5, concurrency=2, per_key=3)
     at = await cluster.moment()
     await cluster.admin.topics.delete("t")
     subscriptions = await with_queue(cluster)
@@ -75,6 +76,7 @@ async def test_a_merge_adds_those_of_the_later_topic(cluster):
     await cluster.moment()
     await cluster.admin.topics.restore("t", at, last_positions=True, merge=True)
     assert await controls(cluster) == (True, 7, 2)
+    assert (await subscriptions.describe("t", "s")).per_key == 3
 
 
 async def test_a_subscription_does_not_expire_right_after_a_long_pause(cluster):

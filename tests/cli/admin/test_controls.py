@@ -71,8 +71,20 @@ def test_limits_are_set_shown_and_removed_one_by_one(run) -> None:
     assert [one["places"] for one in left.pop("places")] == [5]
     assert left == {
         "topic": "calls", "subscription": "api", "paused": None, "rate": None, "concurrency": 5, "notices": [],
-        "dry_run": False,
+        "fair": False, "per_key": None, "dry_run": False,
     }  # fmt: skip
+
+
+def test_a_queue_is_made_fair_and_limited_per_key_and_both_are_removed(run) -> None:
+    run("topics create pages")
+    run("subscriptions create pages ocr")
+    assert rows(run("subscriptions limit pages ocr --fair"))[3:] == [["fair", "yes"], ["per-key", "no", "limit"]]
+    assert rows(run("subscriptions limit pages ocr --per-key 4"))[3:] == [["fair", "yes"], ["per-key", "4"]]
+    assert "fair; 4 per key" in run("subscriptions list pages").out
+    assert ["per", "key", "at", "most", "4"] in rows(run("subscriptions describe pages ocr"))
+    assert run("subscriptions limit pages ocr --unset fair").is_refused(1, "remove that limit too")
+    left = asked(run, "subscriptions limit pages ocr --unset fair --unset per-key")
+    assert (left["fair"], left["per_key"]) == (False, None)
 
 
 def test_the_division_shows_the_places_that_stay_unused(run, server) -> None:
@@ -96,6 +108,9 @@ def test_bad_input_is_refused_with_a_remedy(run) -> None:
         ("limit bad s --rate 0", 2, "pause the subscription"),
         ("limit bad s --rate 1/h", 2, "from 1/min"),
         ("limit bad s --concurrency 0", 2, "pause the subscription"),
+        ("limit bad s --per-key 0", 2, "pause the subscription"),
+        ("limit bad s --fair", 1, "only a queue can serve its keys in rotation"),
+        ("limit bad s --per-key 2", 1, "only a queue can serve its keys in rotation"),
         ("limit bad s --rate 1/s --unset rate", 2, "unless it is also set"),
         ("limit bad s --unset speed", 2, "is not one of"),
         ("limit bad s --concurrency 3", 1, "limit its rate instead"),

@@ -57,3 +57,7 @@ async def test_limits_are_shown_changed_and_removed(browser, client):
     await change(browser, path, unset="rate")
     found = await client.admin.subscriptions.describe("orders", "mailer")
     assert (found.rate, found.concurrency) == (None, 5)
+    planned, _ = await change(browser, path, **{"fair": "yes", "per-key": "4"})
+    assert "subscriptions limit orders mailer --fair --per-key 4" in planned
+    assert "Fair by key. Per key at most 4." in (await fresh_pages(client, MAILER))[0]
+    assert "fair yes per-key no limit" in (await change(browser, path, unset="per-key"))[0]

@@ -243,7 +243,8 @@ CODECS: dict[str, st.SearchStrategy[Any]] = {
         ),
         is_local=st.booleans(),
         exchange=st.builds(records.Exchange, U64, I64),
-        controls=st.just(NO_CONTROLS) | st.builds(DeliveryControls, ID, I64, I64, TEXT, st.floats(0, 1e9), U32),
+        controls=st.just(NO_CONTROLS)
+        | st.builds(DeliveryControls, ID, I64, I64, TEXT, st.floats(0, 1e9), U32, st.booleans(), U32),
         last_move=st.none() | st.builds(records.CursorMove, I64, NAME, st.booleans()),
     ),
     "drained": st.builds(Drained, U64, st.binary(max_size=9)),

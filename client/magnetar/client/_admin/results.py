@@ -192,6 +192,7 @@ class SubscriptionSummary:
         where: The accepted values of each property in the subscription's filter, or None if it has no filter.
         paused: The subscription's pause, or None if it is not paused.
         rate: The limit on deliveries per second, or None. `concurrency` is the limit on outstanding deliveries.
+        fair: Whether the queue serves its keys in rotation. `per_key` limits each key's outstanding deliveries.
     """
 
     subscription: str
@@ -203,6 +204,8 @@ class SubscriptionSummary:
     paused: SubscriptionPause | None = None
     rate: float | None = None
     concurrency: int | None = None
+    fair: bool = False
+    per_key: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -260,6 +263,7 @@ class SubscriptionDescription:
         where: The accepted values of each property in the subscription's filter, or None if it has no filter.
         paused: The subscription's pause, or None if it is not paused.
         rate: The limit on deliveries per second, or None. `concurrency` is the limit on outstanding deliveries.
+        fair: Whether the queue serves its keys in rotation. `per_key` limits each key's outstanding deliveries.
     """
 
     subscription: str
@@ -276,6 +280,8 @@ class SubscriptionDescription:
     paused: SubscriptionPause | None = None
     rate: float | None = None
     concurrency: int | None = None
+    fair: bool = False
+    per_key: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -728,7 +734,7 @@ def subscription_description(subscription: admin_pb2.SubscriptionDescription) ->
         subscription.uncounted_shards,
         subscription.key_ordered,
         where_of(subscription.where),
-        *controls_of(subscription.controls),
+        **controls_of(subscription.controls),
     )
 
 

@@ -18,10 +18,21 @@ class DeliveryControls:
     paused_by: str = ""
     rate_per_s: float = 0.0
     concurrency: int = 0
+    fair: bool = False
+    per_key: int = 0
+
+    @property
+    def is_fair(self) -> bool:
+        return self.fair or self.per_key > 0
+
+    @property
+    def needs_queue(self) -> bool:
+        """Whether a stream would ignore some of the limits."""
+        return self.concurrency > 0 or self.is_fair
 
     @property
     def is_limited(self) -> bool:
-        return bool(self.rate_per_s or self.concurrency)
+        return self.rate_per_s > 0 or self.needs_queue
 
     def is_paused(self, now_us: int) -> bool:
         return self.paused_us != 0 and not 0 < self.paused_until_us <= now_us
@@ -43,11 +54,19 @@ class DeliveryControls:
     def resumed(self) -> DeliveryControls:
         return self.followed_by(replace(self, paused_us=0, paused_until_us=0, paused_by=""))
 
-    def limited(self, rate_per_s: float | None, concurrency: int | None) -> DeliveryControls:
-        """Returns the controls with other limits. None keeps a limit, and 0 removes it."""
+    def limited(
+        self, rate_per_s: float | None, concurrency: int | None, fair: bool | None = None, per_key: int | None = None
+    ) -> DeliveryControls:
+        """Returns the controls with other limits. None keeps a limit, and 0 removes it.
+
+        A limit per key makes the queue fair, and the queue stays fair when that limit is removed.
+        """
         rate_per_s = self.rate_per_s if rate_per_s is None else rate_per_s
         concurrency = self.concurrency if concurrency is None else concurrency
-        return self.followed_by(replace(self, rate_per_s=rate_per_s, concurrency=concurrency))
+        per_key = self.per_key if per_key is None else per_key
+        fair = per_key > 0 or (self.fair if fair is None else fair)
+        changed = replace(self, rate_per_s=rate_per_s, concurrency=concurrency, fair=fair, per_key=per_key)
+        return self.followed_by(changed)
 
     def followed_by(self, other: DeliveryControls) -> DeliveryControls:
         """Returns the other controls as the next version of these, or these if they have the same content."""
@@ -65,4 +84,6 @@ def controls_from_message(message: metadata_pb2.DeliveryControls) -> DeliveryCon
     if not message.changes:
         return NO_CONTROLS
     pause = message.paused_us, message.paused_until_us, message.paused_by
-    return DeliveryControls(message.changes, *pause, message.rate_per_s, message.concurrency)
+    return DeliveryControls(
+        message.changes, *pause, message.rate_per_s, message.concurrency, message.fair, message.per_key
+    )

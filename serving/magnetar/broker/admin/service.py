@@ -60,8 +60,9 @@ from magnetar.ledger.pacing.traffic_reports import TrafficReports
 from magnetar.ledger.transport.bookie_rpc import Bookies
 from magnetar.ledger.transport.probe import write_rates
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
-from magnetar.metadata.cluster.feature_level import EnabledFeatures
+from magnetar.metadata.cluster.feature_level import EnabledFeatures, feature_blocker
 from magnetar.metadata.model.keyspace import Keyspace
+from magnetar.metadata.model.levels import SAFE_DEFAULTS
 from magnetar.metadata.model.records import Replicas
 from magnetar.metadata.store import MetadataStore
 from magnetar.node.memory_limit import memory_notices
@@ -156,7 +157,7 @@ def admin_parts(
         CompactionAdmin(topics, owners),
         LimitAdmin(topics.limits),
         SubscriptionAdmin(topics, owners, groups, now_us),
-        ControlAdmin(topics, owners, groups, now_us),
+        ControlAdmin(topics, owners, groups, now_us, partial(feature_blocker, store, keyspace, SAFE_DEFAULTS)),
         GroupOffsetAdmin(topics, owners, groups.own),
         ExplainAdmin(topics, owners, groups, now_us),
         MessageAdmin(topics, owners, groups, lambda: broker.geo, broker.features),

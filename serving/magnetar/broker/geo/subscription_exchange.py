@@ -21,6 +21,7 @@ from magnetar.catalog.subscription_records import requested_filter
 from magnetar.catalog.topics import TopicCatalog
 from magnetar.metadata.model.controls import controls_from_message, controls_to_message
 from magnetar.metadata.model.geo_records import GeoNamespace
+from magnetar.metadata.model.levels import SAFE_DEFAULTS
 from magnetar.metadata.model.records import FORMER_FILTERS_MAX, Exchange, SubscriptionType, TopicRecord
 from magnetar.node.rpc import RpcError, invalid_argument, unavailable
 from magnetar.shard.geo.outbound import Outbound
@@ -43,6 +44,7 @@ class SubscriptionExchange:
     Args:
         outbound: Returns what is known about the availability of a namespace's peer.
         before_send: Is awaited with the namespace before each call to the peer.
+        features: The features that this cluster's level allows.
     """
 
     def __init__(
@@ -52,6 +54,7 @@ class SubscriptionExchange:
         connections: PeerConnections,
         outbound: Callable[[str], Outbound],
         before_send: Callable[[str], Awaitable[None]],
+        features: Container[str],
     ) -> None:
         self._topics = topics
         self._records = topics.subscriptions.shadows
@@ -59,6 +62,13 @@ class SubscriptionExchange:
         self._connections = connections
         self.outbound = outbound
         self._before_send = before_send
+        self._features = features
+
+    def _storable(self, theirs: Sequence[Definition]) -> Sequence[Definition]:
+        """Leaves out the limits that this cluster cannot store yet. The primary then reports that it lacks them."""
+        if SAFE_DEFAULTS in self._features:
+            return theirs
+        return [one._replace(controls=replace(one.controls, fair=False, per_key=0)) for one in theirs]
 
     async def call_peer(
         self,
@@ -131,7 +141,7 @@ class SubscriptionExchange:
                 f"the peer has not applied the topic's subscriptions yet: try again (topic=`{request.topic}`)",
                 retry_after_ms=RETRY_AFTER_MS,
             )
-        theirs = {one.name: one for one in _from_messages(response)}
+        theirs = {one.name: one for one in self._storable(_from_messages(response))}
         if not conflicts.isdisjoint(theirs):
             # This opens the shards that became idle with acknowledgements that they could not report.
             await self._shards.each(state.topic.record, ActOnShardRequest(examine=True))
@@ -152,7 +162,7 @@ class SubscriptionExchange:
 
     async def receive(self, topic: str, request: pb.SyncSubscriptionsRequest) -> pb.SyncSubscriptionsResponse:
         """Applies the primary's subscriptions. When the response is complete, every shard has the new cursors."""
-        sent = Definitions(_from_messages(request), set(request.removed))
+        sent = Definitions(self._storable(_from_messages(request)), set(request.removed))
         exchange, is_examined = Exchange(request.sender.term, request.listed_before), False
         for _ in range(STEPS_MAX):
             state = await self._records.state(topic)

@@ -61,8 +61,8 @@ LACKS_FILTERS = (
     "the standby and raise its feature level, or delete that subscription"
 )
 LACKS_CONTROLS = (
-    "the standby does not support pauses and limits, so its consumers would ignore them: upgrade the standby and raise "
-    "its feature level, or remove the pause and the limits"
+    "the standby does not support pauses and limits such as these, so its consumers would ignore them: upgrade the "
+    "standby and raise its feature level, or remove them"
 )
 LACKS_MESSAGES = (
     "the standby has deleted messages that the subscription may still need: wait until its consumers have acknowledged "
@@ -117,8 +117,8 @@ def _copy_of(topic: TopicRecord, theirs: Definition) -> SubscriptionRecord:
 
 def _with_controls_of(record: SubscriptionRecord, theirs: Definition) -> SubscriptionRecord:
     record = replace(record, controls=record.controls.followed_by(theirs.controls))
-    if record.controls.concurrency and record.type is SubscriptionType.UNDECIDED:
-        record = replace(record, type=SubscriptionType.QUEUE)  # A stream would ignore the concurrency.
+    if record.controls.needs_queue and record.type is SubscriptionType.UNDECIDED:
+        record = replace(record, type=SubscriptionType.QUEUE)  # A stream would ignore the limits.
     return record
 
 

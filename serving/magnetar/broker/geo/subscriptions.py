@@ -93,7 +93,7 @@ class ReplicatedSubscriptions(ShardFeature):
         self._owners = owners
         self._callers = callers
         self._calls = ShardCalls(topics, owners, broker.peers, self._act_here)
-        self._exchange = SubscriptionExchange(topics, self._calls, connections, outbound, before_send)
+        self._exchange = SubscriptionExchange(topics, self._calls, connections, outbound, before_send, broker.features)
         self._served: dict[str, TopicSubscriptions] = {}
         """The replicated topics of which this broker serves shards."""
         self._idle_lags: dict[int, tuple[str, int]] = {}

@@ -30,6 +30,7 @@ from magnetar.catalog.errors import RETRY_AFTER_MS, checked_name, not_owner, rpc
 from magnetar.ledger.transport.bookie_rpc import Bookies
 from magnetar.managed_log.errors import LogReleased
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
+from magnetar.metadata.cluster.feature_level import EnabledFeatures
 from magnetar.metadata.cluster.shards import ShardMetadata
 from magnetar.metadata.model.restored_ends import surviving_offset, unrecorded_skips
 from magnetar.node.authorization import Rule
@@ -89,6 +90,7 @@ class OwningBroker(Protocol):
     tasks: Supervisor
     transactions: Transactions
     view: ClusterView
+    features: EnabledFeatures
 
     async def shard(self, topic: str, shard_id: int) -> ServedShard: ...
 

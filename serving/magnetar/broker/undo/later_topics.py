@@ -68,8 +68,13 @@ def later_lives(versions: Sequence[Timed[TopicRecord]], deleted: TopicRecord) ->
 
 def _with_later_controls(record: SubscriptionRecord, later: DeliveryControls, now_us: int) -> SubscriptionRecord:
     own = record.controls
-    limits = later.rate_per_s or own.rate_per_s, later.concurrency or own.concurrency
-    return with_controls(record, own.followed_by((later if later.is_paused(now_us) else own).limited(*limits)))
+    limited = (later if later.is_paused(now_us) else own).limited(
+        later.rate_per_s or own.rate_per_s,
+        later.concurrency or own.concurrency,
+        later.fair or own.fair,
+        later.per_key or own.per_key,
+    )
+    return with_controls(record, own.followed_by(limited))
 
 
 async def with_later_topics(parts: UndoParts, survey: Survey, old: OldTopic) -> OldTopic:

@@ -169,9 +169,9 @@ def subscription_at(versions: Sequence[Timed[SubscriptionRecord]], at_us: int) -
 
 def with_controls(record: SubscriptionRecord, controls: DeliveryControls) -> SubscriptionRecord:
     """Returns the record with the controls of a later one, which may have become a queue since."""
-    if controls.concurrency and record.type is SubscriptionType.STREAM:
-        controls = controls.limited(None, 0)
-    elif controls.concurrency:
+    if controls.needs_queue and record.type is SubscriptionType.STREAM:
+        controls = controls.limited(None, 0, fair=False, per_key=0)
+    elif controls.needs_queue:
         record = replace(record, type=SubscriptionType.QUEUE, may_change_type=False)
     return replace(record, controls=controls)
 

@@ -6,15 +6,16 @@ from magnetar.client import Client, SubscriptionControls
 from magnetar.console.actions.action import Changes, Outcome, PageChange, notes, whole_number
 from magnetar.console.widgets.form import FormField, Values
 from magnetar.console.widgets.page import Cell, Section, command, number, short, subscription_path
-from magnetar.runtime.message_rates import message_rate_text
-from magnetar.text.controls import pause_end
+from magnetar.text.controls import limit_rows, pause_end
 from magnetar.text.quantities import parse_period
 
 _PAUSE = [FormField("for", "duration", hint="such as 10m, or nothing to pause until you resume")]
 _LIMITS = [
     FormField("rate", "rate", hint="such as 20/s or 1/min"),
     FormField("concurrency", "concurrency", kind="number", hint="messages that a queue's consumers hold at a time"),
-    FormField("unset", "remove a limit", kind="select", choices=("", "rate", "concurrency")),
+    FormField("fair", "serve keys in rotation", kind="select", choices=("", "yes")),
+    FormField("per-key", "per key", kind="number", hint="messages of one key that the consumers hold at a time"),
+    FormField("unset", "remove a limit", kind="select", choices=("", "rate", "concurrency", "fair", "per-key")),
 ]
 
 
@@ -56,10 +57,12 @@ async def _limit(client: Client, topic: str, name: str, values: Values, dry_run:
         name,
         rate=given.get("rate"),
         concurrency=whole_number(values, "concurrency"),
-        unset=[given["unset"]] if "unset" in given else (),
+        fair="fair" in given or None,
+        per_key=whole_number(values, "per-key"),
+        unset=[given["unset"].replace("-", "_")] if "unset" in given else (),
         dry_run=dry_run,
     )
-    options = [word for option, text in given.items() for word in (f"--{option}", text)]
+    options = [word for key, text in given.items() for word in (("--fair",) if key == "fair" else (f"--{key}", text))]
     text = "These would be the new limits" if dry_run else "The limits were changed"
     return Outcome(
         text if given else "These are the current limits",
@@ -71,10 +74,7 @@ async def _limit(client: Client, topic: str, name: str, values: Values, dry_run:
 
 
 def _sections(controls: SubscriptionControls) -> list[Section]:
-    rows = [
-        (Cell("rate"), Cell(message_rate_text(controls.rate) if controls.rate else "no limit")),
-        (Cell("concurrency"), Cell(f"{controls.concurrency:,}" if controls.concurrency else "no limit")),
-    ]
+    rows = [(Cell(name), Cell(value)) for name, value in limit_rows(controls)]
     places = [(Cell(str(shard)), number(count)) for shard, count in controls.places.items()]
     division = [Section("Division among the shards", ("shard", "places"), places)] if len(places) > 1 else []
     return [Section("", ("limit", "value"), rows), *division]

@@ -1,4 +1,4 @@
-"""The rate and the concurrency of a subscription in a definitions file."""
+"""The limits of a subscription in a definitions file."""
 
 import pytest
 
@@ -53,6 +53,25 @@ async def test_an_export_has_the_limits_but_no_pause_and_applies_without_changes
         assert (await client.admin.definitions.plan(exported)).changes == ()
 
 
+async def test_a_file_makes_a_queue_fair_and_an_export_has_that(client):
+    definitions = client.admin.definitions
+
+    async def applied(**keys):
+        return [(one.key, one.before, one.after) for one in (await definitions.apply(file(**keys))).changes]
+
+    await applied(per_key=4)
+    assert await applied() == await applied(per_key=4) == await applied(fair=True) == []
+    exported = ClusterDefinitions.parse((await definitions.export()).to_toml())
+    [topic] = exported.to_dict()["topics"].values()
+    assert topic["subscriptions"] == {"mail": {"type": "queue", "fair": True, "per_key": 4}}
+    assert (await definitions.plan(exported)).changes == ()
+    with pytest.raises(OperationRefused, match="remove that limit too"):
+        await definitions.plan(file(fair=False))
+    assert await applied(fair=False, per_key="unlimited") == [("fair", True, False), ("per_key", 4, "unlimited")]
+    assert await applied(fair=False) == []
+    assert await applied(fair=True) == [("fair", False, True)]
+
+
 async def test_limits_that_the_cluster_would_refuse_fail_the_plan(client):
     definitions = client.admin.definitions
     with pytest.raises(OperationRefused, match=r"mail\.concurrency: .*allow at least 3"):
@@ -70,7 +89,8 @@ async def test_limits_that_the_cluster_would_refuse_fail_the_plan(client):
     [
         *({"rate": rate} for rate in (0, "0/s", "1/h", "fast", True, [], float("nan"))),
         *({"concurrency": count} for count in (0, "5", 1.5, True, {})),
-        {"concurrency": 2, "type": "stream"},
+        *({key: value, "type": "stream"} for key, value in (("concurrency", 2), ("fair", True), ("per_key", 2))),
+        *({"fair": "yes"}, {"fair": 1}, {"per_key": 0}, {"per_key": True}, {"fair": False, "per_key": 2}),
     ],
 )
 def test_an_invalid_limit_is_reported_with_its_key(keys):

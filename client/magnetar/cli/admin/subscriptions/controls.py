@@ -20,8 +20,7 @@ from magnetar.cli.framework.command import (
 )
 from magnetar.cli.framework.output import emit_json, emit_table, note, plain, printable
 from magnetar.cli.framework.quantities import parse_period
-from magnetar.runtime.message_rates import message_rate_text
-from magnetar.text.controls import pause_end
+from magnetar.text.controls import limit_rows, pause_end
 
 if TYPE_CHECKING:
     from magnetar.client import Client, SubscriptionControls, SubscriptionDescription
@@ -30,6 +29,8 @@ if TYPE_CHECKING:
 class Limit(StrEnum):
     rate = "rate"
     concurrency = "concurrency"
+    fair = "fair"
+    per_key = "per-key"
 
 
 def pause(
@@ -96,6 +97,13 @@ def limit(
     concurrency: Annotated[
         int | None, typer.Option(help="Maximum number of a queue's messages that are delivered and not finished.")
     ] = None,
+    fair: Annotated[
+        bool, typer.Option("--fair", help="Serve a queue's keys in rotation, so that a busy key delays no other.")
+    ] = False,
+    per_key: Annotated[
+        int | None,
+        typer.Option(help="Maximum number of one key's messages that are delivered and not finished. Implies --fair."),
+    ] = None,
     unset: Annotated[list[Limit] | None, typer.Option(help="Remove this limit. Repeatable.")] = None,
     dry_run: DryRunOption = False,
     output: OutputOption = Output.table,
@@ -105,9 +113,16 @@ def limit(
     """Shows or changes the limits that hold for all consumers of a subscription together."""
 
     async def body(client: Client) -> tuple[SubscriptionControls, SubscriptionDescription | None]:
-        subscriptions, removed = client.admin.subscriptions, [one.value for one in unset or ()]
+        subscriptions, removed = client.admin.subscriptions, [one.name for one in unset or ()]
         controls = await subscriptions.limit(
-            topic, subscription, rate=rate, concurrency=concurrency, unset=removed, dry_run=dry_run
+            topic,
+            subscription,
+            rate=rate,
+            concurrency=concurrency,
+            fair=fair or None,
+            per_key=per_key,
+            unset=removed,
+            dry_run=dry_run,
         )
         shows_division = output is Output.table and len(controls.places) > 1
         return controls, await _description(client, topic, subscription) if shows_division else None
@@ -119,8 +134,7 @@ def limit(
         return
     if dry_run:
         note("after this change:")
-    shown = message_rate_text(controls.rate) if controls.rate else None, controls.concurrency
-    emit_table(["limit", "value"], [(one, str(value or "no limit")) for one, value in zip(Limit, shown, strict=True)])
+    emit_table(["limit", "value"], limit_rows(controls))
     if len(controls.places) > 1:
         print()
         _show_division(controls, description)

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, get_args
 from magnetar.client._admin.access import AccessAction, KafkaAcl, check_acl
 from magnetar.client._admin.definitions import syntax
 from magnetar.client._admin.definitions.keys import POLICY_KEYS, read_value, written_value
-from magnetar.client._admin.definitions.limits import LIMIT_KEYS, UNLIMITED
+from magnetar.client._admin.definitions.limits import LIMIT_KEYS, check_limits
 from magnetar.client._core.names import checked_name, checked_namespace, full_topic
 from magnetar.client._core.text_forms import time_of
 from magnetar.client.errors import InvalidArgument
@@ -241,8 +241,7 @@ def _subscriptions(place: str, tables: Any) -> dict[str, dict[str, Any]]:
         for key, value in table.items():
             with _at(f"{entry}.{key}"):
                 found[name][key] = SUBSCRIPTION_KEYS[key](value)
-        if table.get("type") == "stream" and table.get("concurrency", UNLIMITED) != UNLIMITED:
-            raise InvalidArgument(f"{entry}.concurrency: only a queue can have this limit: set rate instead")
+        check_limits(entry, table)
     return found
 
 

@@ -37,7 +37,7 @@ from magnetar.client._admin.definitions.drops import (
 from magnetar.client._admin.definitions.keys import POLICY_KEYS, written_value
 from magnetar.client._admin.definitions.limits import (
     LIMIT_KEYS,
-    UNLIMITED,
+    NO_LIMITS,
     changed_limits,
     limit_keywords,
     written_limits,
@@ -330,7 +330,7 @@ class Planner:
         if limits := changed_limits(wanted, present):
             await self._limit(topic.topic, found.subscription, limits, topic)
         for key, after in limits.items():
-            before = present.get(key, UNLIMITED)
+            before = present.get(key, NO_LIMITS[key])
             self._changes.append(DefinitionChange("update", "subscription", name, key, before, after))
 
     async def _replace_filter(self, topic: str, name: str, before: Filter, after: Filter) -> None:

@@ -1,6 +1,6 @@
-"""Admin handlers that pause a subscription, resume it, and limit its rate and concurrency."""
+"""Admin handlers that pause a subscription, resume it, and change its limits."""
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import replace
 
@@ -28,7 +28,11 @@ Change = Callable[[SubscriptionRecord], SubscriptionRecord]
 
 
 class ControlAdmin:
-    """Stores the controls in the subscription's record, which the owners of all shards follow."""
+    """Stores the controls in the subscription's record, which the owners of all shards follow.
+
+    Args:
+        fair_blocker: Returns why the cluster cannot have fair queues yet, or "" if it can.
+    """
 
     def __init__(
         self,
@@ -36,11 +40,13 @@ class ControlAdmin:
         owners: ShardOwners,
         groups: GroupReports,
         now_us: Callable[[], int],
+        fair_blocker: Callable[[], Awaitable[str]],
     ) -> None:
         self._topics = topics
         self._owners = owners
         self._groups = groups
         self._now_us = now_us
+        self._fair_blocker = fair_blocker
 
     @rpc("PauseSubscription", needs=Rule.CONSUME, changes=Changes.AUDITED)
     async def pause(self, request: pb.PauseSubscriptionRequest, context: Context) -> pb.PauseSubscriptionResponse:
@@ -72,20 +78,34 @@ class ControlAdmin:
     async def limit(self, request: pb.LimitSubscriptionRequest, _context: Context) -> pb.LimitSubscriptionResponse:
         rate = request.rate_per_s if request.HasField("rate_per_s") else None
         concurrency = request.concurrency if request.HasField("concurrency") else None
+        fair = request.fair if request.HasField("fair") else None
+        per_key = request.per_key if request.HasField("per_key") else None
         if rate and not RATE_MIN <= rate <= RATE_MAX:
             raise invalid_argument(f"the rate must be from 1/min to {RATE_MAX:.0f}/s (per_second=`{rate}`)")
         if concurrency and concurrency > CONCURRENCY_MAX:
             raise invalid_argument(f"the concurrency must be at most {CONCURRENCY_MAX} (concurrency=`{concurrency}`)")
+        if per_key and per_key > CONCURRENCY_MAX:
+            raise invalid_argument(f"the limit per key must be at most {CONCURRENCY_MAX} (per_key=`{per_key}`)")
+        if (fair or per_key) and (blocker := await self._fair_blocker()):
+            raise operation_refused(f"a queue cannot be fair or have a limit per key yet, because {blocker}")
         record = await self._record(request.topic, request.subscription)
         wanted = record.controls.concurrency if concurrency is None else concurrency
         places = await self._places(record, wanted) if wanted else {}
 
         def change(current: SubscriptionRecord) -> SubscriptionRecord:
-            if concurrency:
-                current = _as_queue(current)
-                if concurrency != current.controls.concurrency:
-                    _check_places(current, concurrency, len(places))
-            return replace(current, controls=current.controls.limited(rate, concurrency))
+            if concurrency or fair or per_key:
+                current = _as_queue(
+                    current, "have a concurrency limit" if concurrency else "serve its keys in rotation"
+                )
+            if concurrency and concurrency != current.controls.concurrency:
+                _check_places(current, concurrency, len(places))
+            limited = current.controls.limited(rate, concurrency, fair, per_key)
+            if fair is False and limited.per_key:
+                raise operation_refused(
+                    "a queue with a limit per key is always fair: remove that limit too "
+                    f"(subscription=`{current.name}` per_key=`{limited.per_key}`)"
+                )
+            return replace(current, controls=limited)
 
         record = await self._store(record, change, dry_run=request.dry_run)
         controls = controls_to_message(record.controls.at(self._now_us()))
@@ -151,11 +171,11 @@ class ControlAdmin:
         return record
 
 
-def _as_queue(record: SubscriptionRecord) -> SubscriptionRecord:
-    """Makes sure that no later consumer turns the subscription into a stream, which would ignore its concurrency."""
+def _as_queue(record: SubscriptionRecord, ability: str) -> SubscriptionRecord:
+    """Makes sure that no later consumer turns the subscription into a stream, which would ignore the limit."""
     if record.type is SubscriptionType.STREAM:
         raise operation_refused(
-            "only a queue can have a concurrency limit, because a stream delivers each shard to one consumer in order: "
+            f"only a queue can {ability}, because a stream delivers each shard to one consumer in order: "
             f"limit its rate instead (subscription=`{record.name}`)"
         )
     return replace(record, type=SubscriptionType.QUEUE, may_change_type=False)
