@@ -17,6 +17,7 @@ from magnetar.shard.subscriptions.explain import Explanation
 from magnetar.wire.names import DEFAULT_NAMESPACE, DEFAULT_TENANT
 
 PAUSED, RATE, CONCURRENCY, NO_CONSUMER = "paused", "subscription-rate", "concurrency-limit", "no-consumer"
+PER_KEY = "per-key-limit"
 """The codes of causes."""
 
 
@@ -56,6 +57,10 @@ def _with_limit(
     if cause.code == RATE and controls.rate_per_s:
         text = f"the subscription has reached its rate limit of {message_rate_text(controls.rate_per_s)}"
         remedy = f"more consumers do not help; {_command('limit', *words, '--rate RATE')} changes the limit"
+        return replace(cause, text=text, remedy=remedy)
+    if cause.code == PER_KEY and controls.per_key:
+        text = f"the keys that have waiting messages have reached the limit of {controls.per_key:,} per key"
+        remedy = f"more consumers do not help; {_command('limit', *words, '--per-key NUMBER')} changes the limit"
         return replace(cause, text=text, remedy=remedy)
     if cause.code != CONCURRENCY or not controls.concurrency:
         return cause

@@ -122,6 +122,10 @@ _WORDS = {
         "the subscription's concurrency limit allows {shards} no more outstanding messages",
         "wait, or raise the limit with `magnetar subscriptions limit {topic} {name} --concurrency N`",
     ),
+    WaitReason.PER_KEY: (
+        "the keys that have waiting messages have reached the limit per key",
+        "wait, or raise the limit with `magnetar subscriptions limit {topic} {name} --per-key N`",
+    ),
     WaitReason.SUBSCRIPTION_UNACKED: (
         "consumers hold {messages} without acknowledging them, which is the limit for a subscription",
         "acknowledge or nack messages; " + _PEEK + " --state pending` shows them",
