@@ -73,6 +73,19 @@ def test_a_caught_up_notice_is_dropped_if_a_delivery_comes_first() -> None:
     assert recorded.outbox.responses == 0
 
 
+def test_the_progress_of_a_key_replaces_an_unsent_notice_and_never_overtakes_a_delivery() -> None:
+    recorded = RecordedOutbox()
+    for offset in range(1, 100):
+        recorded.outbox.progress(1, offset, is_caught_up=offset % 2 == 0)
+    assert len(recorded.outbox) == 1
+    assert list(recorded.frames()[0].notices) == [broker_pb2.ConsumerNotice(handle=1, passed_to=99)]
+    recorded.outbox.deliver(1, delivery(100))
+    for offset in (110, 120):
+        recorded.outbox.progress(1, offset, is_caught_up=False)
+    recorded.outbox.drop_deliveries(1)
+    assert not any(frame.notices for frame in recorded.frames())
+
+
 def test_a_client_does_not_hear_that_it_has_what_was_dropped() -> None:
     recorded = RecordedOutbox()
     for handle in (1, 2):

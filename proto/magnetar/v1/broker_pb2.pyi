@@ -493,20 +493,22 @@ class ReturnedMessages(_message.Message):
     def __init__(self, ranges: _Optional[_Iterable[_Union[_common_pb2.Range, _Mapping]]] = ..., delay_ms: _Optional[int] = ..., uncounted: bool = ..., keyless: _Optional[_Iterable[_Union[_common_pb2.Range, _Mapping]]] = ...) -> None: ...
 
 class OpenReader(_message.Message):
-    __slots__ = ("handle", "topic", "shard_id", "start", "needs_tombstones", "compacted_to")
+    __slots__ = ("handle", "topic", "shard_id", "start", "needs_tombstones", "compacted_to", "key")
     HANDLE_FIELD_NUMBER: _ClassVar[int]
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     SHARD_ID_FIELD_NUMBER: _ClassVar[int]
     START_FIELD_NUMBER: _ClassVar[int]
     NEEDS_TOMBSTONES_FIELD_NUMBER: _ClassVar[int]
     COMPACTED_TO_FIELD_NUMBER: _ClassVar[int]
+    KEY_FIELD_NUMBER: _ClassVar[int]
     handle: int
     topic: str
     shard_id: int
     start: _metadata_pb2.StartPosition
     needs_tombstones: bool
     compacted_to: int
-    def __init__(self, handle: _Optional[int] = ..., topic: _Optional[str] = ..., shard_id: _Optional[int] = ..., start: _Optional[_Union[_metadata_pb2.StartPosition, _Mapping]] = ..., needs_tombstones: bool = ..., compacted_to: _Optional[int] = ...) -> None: ...
+    key: bytes
+    def __init__(self, handle: _Optional[int] = ..., topic: _Optional[str] = ..., shard_id: _Optional[int] = ..., start: _Optional[_Union[_metadata_pb2.StartPosition, _Mapping]] = ..., needs_tombstones: bool = ..., compacted_to: _Optional[int] = ..., key: _Optional[bytes] = ...) -> None: ...
 
 class Credit(_message.Message):
     __slots__ = ("handle", "messages", "bytes", "stop", "slot_messages_max", "unused", "withdraw", "leaving")
@@ -629,7 +631,7 @@ class ConsumeResponse(_message.Message):
     def __init__(self, hello: _Optional[_Union[_common_pb2.HelloReply, _Mapping]] = ..., opened: _Optional[_Iterable[_Union[SubscriptionOpened, _Mapping]]] = ..., deliveries: _Optional[_Iterable[_Union[Delivery, _Mapping]]] = ..., acks: _Optional[_Iterable[_Union[AckResult, _Mapping]]] = ..., errors: _Optional[_Iterable[_Union[ConsumerError, _Mapping]]] = ..., notices: _Optional[_Iterable[_Union[ConsumerNotice, _Mapping]]] = ..., error: _Optional[_Union[_common_pb2.Error, _Mapping]] = ...) -> None: ...
 
 class SubscriptionOpened(_message.Message):
-    __slots__ = ("handle", "next_offset", "end_offset", "active", "cursor_epoch", "layout_epoch", "seeks", "subscription_id", "positions", "is_new", "start_offset", "compacted_to", "merged_at", "superseded", "uncertain_below", "uncompared_us", "key_ordered", "other_filter", "mode")
+    __slots__ = ("handle", "next_offset", "end_offset", "active", "cursor_epoch", "layout_epoch", "seeks", "subscription_id", "positions", "is_new", "start_offset", "compacted_to", "merged_at", "superseded", "uncertain_below", "uncompared_us", "key_ordered", "other_filter", "mode", "selects_key")
     HANDLE_FIELD_NUMBER: _ClassVar[int]
     NEXT_OFFSET_FIELD_NUMBER: _ClassVar[int]
     END_OFFSET_FIELD_NUMBER: _ClassVar[int]
@@ -649,6 +651,7 @@ class SubscriptionOpened(_message.Message):
     KEY_ORDERED_FIELD_NUMBER: _ClassVar[int]
     OTHER_FILTER_FIELD_NUMBER: _ClassVar[int]
     MODE_FIELD_NUMBER: _ClassVar[int]
+    SELECTS_KEY_FIELD_NUMBER: _ClassVar[int]
     handle: int
     next_offset: int
     end_offset: int
@@ -668,7 +671,8 @@ class SubscriptionOpened(_message.Message):
     key_ordered: bool
     other_filter: OtherFilter
     mode: DeliveryMode
-    def __init__(self, handle: _Optional[int] = ..., next_offset: _Optional[int] = ..., end_offset: _Optional[int] = ..., active: bool = ..., cursor_epoch: _Optional[int] = ..., layout_epoch: _Optional[int] = ..., seeks: _Optional[int] = ..., subscription_id: _Optional[int] = ..., positions: _Optional[int] = ..., is_new: bool = ..., start_offset: _Optional[int] = ..., compacted_to: _Optional[int] = ..., merged_at: _Optional[int] = ..., superseded: _Optional[_Iterable[int]] = ..., uncertain_below: _Optional[int] = ..., uncompared_us: _Optional[int] = ..., key_ordered: bool = ..., other_filter: _Optional[_Union[OtherFilter, _Mapping]] = ..., mode: _Optional[_Union[DeliveryMode, _Mapping]] = ...) -> None: ...
+    selects_key: bool
+    def __init__(self, handle: _Optional[int] = ..., next_offset: _Optional[int] = ..., end_offset: _Optional[int] = ..., active: bool = ..., cursor_epoch: _Optional[int] = ..., layout_epoch: _Optional[int] = ..., seeks: _Optional[int] = ..., subscription_id: _Optional[int] = ..., positions: _Optional[int] = ..., is_new: bool = ..., start_offset: _Optional[int] = ..., compacted_to: _Optional[int] = ..., merged_at: _Optional[int] = ..., superseded: _Optional[_Iterable[int]] = ..., uncertain_below: _Optional[int] = ..., uncompared_us: _Optional[int] = ..., key_ordered: bool = ..., other_filter: _Optional[_Union[OtherFilter, _Mapping]] = ..., mode: _Optional[_Union[DeliveryMode, _Mapping]] = ..., selects_key: bool = ...) -> None: ...
 
 class DeliveryMode(_message.Message):
     __slots__ = ("is_paused", "is_limited", "has_rate")
@@ -745,7 +749,7 @@ class ConsumerError(_message.Message):
     def __init__(self, handle: _Optional[int] = ..., error: _Optional[_Union[_common_pb2.Error, _Mapping]] = ...) -> None: ...
 
 class ConsumerNotice(_message.Message):
-    __slots__ = ("handle", "active", "caught_up_to", "end_of_shard", "sought", "release_within_ms", "consumer_count", "mode", "seeks", "positions", "acknowledged", "skipped")
+    __slots__ = ("handle", "active", "caught_up_to", "end_of_shard", "sought", "release_within_ms", "consumer_count", "mode", "passed_to", "seeks", "positions", "acknowledged", "skipped")
     HANDLE_FIELD_NUMBER: _ClassVar[int]
     ACTIVE_FIELD_NUMBER: _ClassVar[int]
     CAUGHT_UP_TO_FIELD_NUMBER: _ClassVar[int]
@@ -754,6 +758,7 @@ class ConsumerNotice(_message.Message):
     RELEASE_WITHIN_MS_FIELD_NUMBER: _ClassVar[int]
     CONSUMER_COUNT_FIELD_NUMBER: _ClassVar[int]
     MODE_FIELD_NUMBER: _ClassVar[int]
+    PASSED_TO_FIELD_NUMBER: _ClassVar[int]
     SEEKS_FIELD_NUMBER: _ClassVar[int]
     POSITIONS_FIELD_NUMBER: _ClassVar[int]
     ACKNOWLEDGED_FIELD_NUMBER: _ClassVar[int]
@@ -766,8 +771,9 @@ class ConsumerNotice(_message.Message):
     release_within_ms: int
     consumer_count: int
     mode: DeliveryMode
+    passed_to: int
     seeks: int
     positions: int
     acknowledged: _containers.RepeatedCompositeFieldContainer[_common_pb2.Range]
     skipped: _containers.RepeatedCompositeFieldContainer[_common_pb2.Range]
-    def __init__(self, handle: _Optional[int] = ..., active: bool = ..., caught_up_to: _Optional[int] = ..., end_of_shard: _Optional[int] = ..., sought: _Optional[int] = ..., release_within_ms: _Optional[int] = ..., consumer_count: _Optional[int] = ..., mode: _Optional[_Union[DeliveryMode, _Mapping]] = ..., seeks: _Optional[int] = ..., positions: _Optional[int] = ..., acknowledged: _Optional[_Iterable[_Union[_common_pb2.Range, _Mapping]]] = ..., skipped: _Optional[_Iterable[_Union[_common_pb2.Range, _Mapping]]] = ...) -> None: ...
+    def __init__(self, handle: _Optional[int] = ..., active: bool = ..., caught_up_to: _Optional[int] = ..., end_of_shard: _Optional[int] = ..., sought: _Optional[int] = ..., release_within_ms: _Optional[int] = ..., consumer_count: _Optional[int] = ..., mode: _Optional[_Union[DeliveryMode, _Mapping]] = ..., passed_to: _Optional[int] = ..., seeks: _Optional[int] = ..., positions: _Optional[int] = ..., acknowledged: _Optional[_Iterable[_Union[_common_pb2.Range, _Mapping]]] = ..., skipped: _Optional[_Iterable[_Union[_common_pb2.Range, _Mapping]]] = ...) -> None: ...

@@ -18,6 +18,9 @@ PROPERTIES_MAX = 16
 FILTER_BYTES_MAX = 8_192
 """The maximum total size of a filter's names and values. A consumer sends its filter to every shard."""
 
+READ_KEY_BYTES_MAX = 8_192
+"""The maximum size of the key by which a reader selects messages."""
+
 _EXAMPLE = '{"type": ["paid", "shipped"]}'
 
 

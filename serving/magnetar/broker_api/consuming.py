@@ -16,16 +16,18 @@ from magnetar.metadata.model.records import Anchor, StartPosition, SubscriptionT
 from magnetar.metadata.txns.subscriptions import is_from_before_restore
 from magnetar.node.authorization import Resource, Rule
 from magnetar.node.rpc import invalid_argument, unavailable
+from magnetar.runtime.sized_cache import SizedCache
 from magnetar.shard.dispatch.loaded import LoadedBatch
 from magnetar.shard.dispatch.redelivery import NackedMessages
+from magnetar.shard.key_reader import CACHE_BYTES_MAX, IndexCache, KeyPort, KeyReader, KeyReaders
 from magnetar.shard.limits.accounts import Accounts
 from magnetar.shard.limits.pacer import ConsumerPacer
-from magnetar.shard.reader import ShardReader
+from magnetar.shard.reader import ShardReader, first_offset_at
 from magnetar.shard.shard import ServedShard
 from magnetar.shard.subscriptions.queue_subscription import QueueSubscription
 from magnetar.shard.subscriptions.subscription import Attached, ConsumerPort, Range, Subscription
 from magnetar.v1 import broker_pb2, common_pb2
-from magnetar.wire.filters import Filter
+from magnetar.wire.filters import READ_KEY_BYTES_MAX, Filter
 
 NAME_CHARACTERS_MAX = 250
 RELEASE_TIMEOUT_MS_MAX = 86_400_000
@@ -34,6 +36,10 @@ RELEASE_TIMEOUT_MS_MAX = 86_400_000
 class OpeningPort(ConsumerPort, Protocol):
     @property
     def is_opening(self) -> bool: ...
+
+
+class OpeningKeyPort(OpeningPort, KeyPort, Protocol):
+    """The port of a reader of one key."""
 
 
 class ShardConsumer:
@@ -54,7 +60,7 @@ class ShardConsumer:
     ) -> None:
         self.shard, self._port, self._accounts = shard, port, accounts
         self.subscription: Subscription | None = None
-        self.reader: ShardReader | None = None
+        self.reader: ShardReader | KeyReader | None = None
         self.other_filter: Filter | None = None
         throttle = accounts.connect(client.caller, shard.topic, may_retry=is_native)
         self.pacer = ConsumerPacer(throttle, lambda: self.has_capacity(not port.full), splits_batches=is_native)
@@ -76,8 +82,13 @@ class ShardConsumer:
         """See `Dispatch.keep_whole`."""
         if self.subscription is not None:
             self.subscription.keep_whole(self._port, is_unit)
-        elif self.reader is not None:
+        elif isinstance(self.reader, ShardReader):
             self.reader.keep_whole(is_unit)
+
+    def rewind(self, offset: int) -> None:
+        """Makes the reader of a whole shard deliver the messages from this offset onward again."""
+        if isinstance(self.reader, ShardReader):
+            self.reader.rewind(offset)
 
     def has_capacity(self, capacity: bool) -> None:
         if self.subscription is not None:
@@ -108,6 +119,7 @@ class Consuming:
 
     def __init__(self, lookup: Lookup, topics: TopicCatalog, accounts: Accounts) -> None:
         self._lookup, self._topics, self._accounts = lookup, topics, accounts
+        self._key_indexes: IndexCache = SizedCache(CACHE_BYTES_MAX)
 
     async def create_initial(self, client: Client, topic: str, shard_id: int, name: str) -> None:
         """Creates a subscription without a consumer, so that the topic retains a producer's messages. Raises RpcError.
@@ -231,6 +243,26 @@ class Consuming:
             reader.require_tombstones(request.compacted_to if request.HasField("compacted_to") else None, start)
         consumer = ShardConsumer(shard, port, client, self._accounts, is_native=is_native)
         reader.pace(consumer.pacer)
+        consumer.reader, consumer.attached = reader, reader.start()
+        return consumer
+
+    async def open_key_reader(
+        self, client: Client, request: broker_pb2.OpenReader, port: OpeningKeyPort
+    ) -> ShardConsumer | None:
+        """Like `open_reader`, for only the messages with the request's key. It needs the same permission."""
+        topic, key = topic_name(request.topic), request.key
+        client.check(Rule.CONSUME, Resource(topic))
+        if len(key) > READ_KEY_BYTES_MAX:
+            raise invalid_argument(f"a reader's key can have at most {READ_KEY_BYTES_MAX} bytes (bytes=`{len(key)}`)")
+        if request.needs_tombstones:
+            raise invalid_argument("a reader of one key cannot build a table: omit the key or needs_tombstones")
+        shard = await self._lookup.shard(topic, request.shard_id, may_wait=True)
+        offset = await first_offset_at(shard, start_position_from_message(request.start))
+        if not port.is_opening:
+            return None
+        shard.check_served()  # A release during the wait has ended only the readers that were open.
+        consumer = ShardConsumer(shard, port, client, self._accounts, is_native=True)
+        reader = KeyReader(KeyReaders.of(shard, self._key_indexes), port, consumer.pacer, key, offset)
         consumer.reader, consumer.attached = reader, reader.start()
         return consumer
 

@@ -88,12 +88,13 @@ class OpenConsumerState(Enum):
 
 
 class OpenConsumer:
-    """A consumer or reader opened on a stream. Implements ConsumerPort for a Subscription or ShardReader.
+    """A consumer or reader opened on a stream. Implements ConsumerPort for a subscription or a reader.
 
     Attributes:
         waiting: Requests that arrived while the handle was being opened.
         source: The consumer's place at its shard, or None while the handle is being opened.
         reads: The resource for which the client needs permission, or None if it is not known yet.
+        selects_key: Whether it is a reader of one key.
         last_ack: Completes when the newest acknowledgement that awaits a response is durable.
     """
 
@@ -106,6 +107,7 @@ class OpenConsumer:
         "opening",
         "reads",
         "release_timeout_ms",
+        "selects_key",
         "source",
         "started_us",
         "state",
@@ -121,7 +123,7 @@ class OpenConsumer:
         self.client = client
         self.release_timeout_ms = 0
         self.started_us = 0
-        self.takes_leases = False
+        self.takes_leases = self.selects_key = False
         self.state = OpenConsumerState.OPENING
         self.source: ShardConsumer | None = None
         self.reads: Resource | None = None
@@ -146,7 +148,7 @@ class OpenConsumer:
         if self.source is not None:
             if not delivery.has_whole_batches and self._session.takes_parts:
                 stored_bytes = delivery.batch.size_bytes
-                delivery = self._session.slicer.narrow(self.source.shard.shard_id, delivery)
+                delivery = self._session.slicer.narrow(self.source.shard.shard_id, delivery, may_grow=self.selects_key)
                 self.source.refund(stored_bytes - delivery.batch.size_bytes)
             self.source.shard.count_delivered(delivery.messages, delivery.batch.size_bytes)
         self._session.deliver(self.handle, delivery)
@@ -167,6 +169,9 @@ class OpenConsumer:
 
     def caught_up(self, offset: int) -> None:
         self._session.outbox.caught_up(self.handle, offset)
+
+    def progress(self, offset: int, *, is_caught_up: bool) -> None:
+        self._session.outbox.progress(self.handle, offset, is_caught_up=is_caught_up)
 
     def activated(self, next_offset: int) -> None:
         self._session.outbox.activated(self.handle)
@@ -228,6 +233,7 @@ class OpenConsumer:
                 uncertain_below=attached.table_state.uncertain_below,
                 uncompared_us=attached.table_state.uncompared_us,
                 key_ordered=attached.key_ordered,
+                selects_key=self.selects_key,
                 mode=None if mode == UNCONTROLLED else mode._asdict(),
                 other_filter=None
                 if source.other_filter is None
@@ -549,7 +555,9 @@ class ConsumeSession:
 
     async def _open_reader(self, consumer: OpenConsumer, request: broker_pb2.OpenReader) -> None:
         consumer.reads = Resource(topic_name(request.topic))
-        consumer.opened(await self._broker.consuming.open_reader(self._stream, request, consumer))
+        consumer.selects_key, consuming = request.HasField("key"), self._broker.consuming
+        open_reader = consuming.open_key_reader if consumer.selects_key else consuming.open_reader
+        consumer.opened(await open_reader(self._stream, request, consumer))
 
     def _check_permissions(self) -> None:
         """Closes the consumers that the client is no longer permitted to use, including any that are still opening."""

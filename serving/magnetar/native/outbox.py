@@ -11,7 +11,8 @@ Rules:
 2. Responses to acknowledgements are unordered and can go into any frame.
 3. Deliveries count toward the buffer size until they are written. The outbox becomes full at BUFFER_BYTES_MAX and stays
    full until half of that amount has been written.
-4. An unsent caught-up notice is dropped when a message is delivered on its handle.
+4. An unsent caught-up notice is dropped when a message is delivered on its handle. The progress of a reader of one key
+   counts as such a notice, and replaces an unsent one, so that a client which does not read causes no growing queue.
 5. When a handle's unsent deliveries are dropped, so are its unsent caught-up and end-of-shard notices. Otherwise the
    client would consider the shard fully read.
 """
@@ -125,6 +126,7 @@ class Outbox:
             self._on_capacity(False)
 
     def opened(self, opened: broker_pb2.SubscriptionOpened) -> None:
+        _drop(self._caught_up, opened.handle)  # It belongs to an earlier consumer with the same handle.
         self._enqueue(_Item(opened.handle, Kind.OPENED, lambda frame: frame.opened.append(opened)))
 
     def caught_up(self, handle: int, offset: int) -> None:
@@ -132,6 +134,21 @@ class Outbox:
         item = _Item(handle, Kind.NOTICE, lambda frame: frame.notices.append(notice))
         self._caught_up[handle] = item
         self._enqueue(item)
+
+    def progress(self, handle: int, offset: int, *, is_caught_up: bool) -> None:
+        """Queues the notice that a reader of one key has all its messages below this offset."""
+
+        def add(frame: broker_pb2.ConsumeResponse) -> None:
+            if is_caught_up:
+                frame.notices.add(handle=handle, caught_up_to=offset)
+            else:
+                frame.notices.add(handle=handle, passed_to=offset)
+
+        if (unsent := self._caught_up.get(handle)) is None:
+            item = self._caught_up[handle] = _Item(handle, Kind.NOTICE, add)
+            self._enqueue(item)
+        else:
+            unsent.content = add
 
     def end_of_shard(self, handle: int, offset: int, seeks: int) -> None:
         notice = broker_pb2.ConsumerNotice(handle=handle, end_of_shard=offset, seeks=seeks)

@@ -37,6 +37,8 @@ EXPANSION_MAX = 200
 MESSAGES_MAX = 100_000
 """Limits on a batch that is sliced, because all clients wait while the broker unpacks it."""
 
+GROWN_BYTES_MAX = 1 << 20
+
 _INDEX_BYTES = 36
 """The memory that an unpacked batch needs for each message, in addition to its values."""
 
@@ -61,8 +63,12 @@ class BatchSlicer:
         self._large: dict[tuple[int, int, bytes], _Native | _Kafka | _Whole] = {}
         """The last batch that is too large for the cache."""
 
-    def narrow(self, shard_id: int, delivery: Deliver) -> Deliver:
-        """Returns the delivery with a part in place of its batch and selection, unless that is no smaller."""
+    def narrow(self, shard_id: int, delivery: Deliver, *, may_grow: bool = False) -> Deliver:
+        """Returns the delivery with a part in place of its batch and selection, unless that is no smaller.
+
+        Args:
+            may_grow: Whether a part of up to GROWN_BYTES_MAX replaces even a smaller, compressed batch.
+        """
         stored = delivery.batch
         # Compaction can replace the batch at an offset, so the key includes the header with its checksum.
         key = shard_id, stored.first_offset, bytes(stored.data[: batches.HEADER_SIZE])
@@ -76,7 +82,7 @@ class BatchSlicer:
             return delivery
         ranges = selection.ranges(delivery.selection, stored.count)
         data = unpacked.slice(ranges, delivery.messages)
-        if len(data) + 2 * len(ranges) >= stored.size_bytes:
+        if len(data) + 2 * len(ranges) >= stored.size_bytes and not (may_grow and len(data) <= GROWN_BYTES_MAX):
             return delivery
         return delivery._replace(batch=Part(stored, data, ranges), selection=selection.ALL)
 

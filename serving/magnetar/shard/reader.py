@@ -104,33 +104,8 @@ class ShardReader:
 
     @classmethod
     async def open(cls, shard: ServedShard, port: ConsumerPort, start: StartPosition) -> ShardReader:
-        """Creates a reader at the given start position.
-
-        Raises:
-            RpcError: OFFSET_TRIMMED, INVALID_ARGUMENT if the position is beyond the end of the log, UNAVAILABLE or
-                NOT_OWNER.
-        """
-        shard.check_served()
-        log = shard.log
-        try:
-            # The client is told the end offset of the log and may stop reading there, so first verify that no other
-            # broker has taken over the shard and appended more messages.
-            # A former owner of a sealed shard has the right end, but may have values that compaction has since removed.
-            await (shard.check_end() if log.keeping.compaction is None else shard.confirm_owner())
-            offset = await offset_of(log, start)
-        except LogReleased as error:
-            raise not_owner(shard.shard_id, why=str(error)) from None
-        except ArchiveDamaged as error:
-            raise RpcError(common_pb2.ERROR_REASON_ARCHIVE_DAMAGED, str(error)) from None
-        except ReadFailed as error:
-            raise unavailable(str(error), retry_after_ms=RETRY_AFTER_MS) from None
-        if offset < log.start_offset and not log.record.compaction.is_emptied:
-            raise _offset_trimmed(OffsetTrimmed(offset, log.start_offset))
-        if offset > log.end_offset:
-            raise invalid_argument(
-                f"the offset is beyond the end of the log (offset=`{offset}` end_offset=`{log.end_offset}`)"
-            )
-        return cls(shard, port, offset)
+        """Creates a reader at the given start position. Raises RpcError like `first_offset_at`."""
+        return cls(shard, port, await first_offset_at(shard, start))
 
     def require_tombstones(self, compacted_to: int | None, start: StartPosition) -> None:
         """Makes the reader fail rather than miss a deletion. Raises RpcError(OFFSET_TRIMMED).
@@ -225,7 +200,7 @@ class ShardReader:
             self._pass([(self._core.position, trimmed.start_offset)])
             self._core.skipped()
         else:
-            self._fail(_offset_trimmed(trimmed))
+            self._fail(offset_trimmed(trimmed))
 
     def _pass(self, ranges: Sequence[Range]) -> None:
         position, purged_to = self._core.position, self._shard.log.record.compaction.purged_to
@@ -249,6 +224,36 @@ class ShardReader:
             self._port.end_of_shard(effect.offset, 0)
 
 
+async def first_offset_at(shard: ServedShard, start: StartPosition) -> int:
+    """Returns the offset at which a reader starts.
+
+    Raises:
+        RpcError: OFFSET_TRIMMED, INVALID_ARGUMENT if the position is beyond the end of the log, UNAVAILABLE or
+            NOT_OWNER.
+    """
+    shard.check_served()
+    log = shard.log
+    try:
+        # The client is told the end offset of the log and may stop reading there, so first verify that no other
+        # broker has taken over the shard and appended more messages.
+        # A former owner of a sealed shard has the right end, but may have values that compaction has since removed.
+        await (shard.check_end() if log.keeping.compaction is None else shard.confirm_owner())
+        offset = await offset_of(log, start)
+    except LogReleased as error:
+        raise not_owner(shard.shard_id, why=str(error)) from None
+    except ArchiveDamaged as error:
+        raise RpcError(common_pb2.ERROR_REASON_ARCHIVE_DAMAGED, str(error)) from None
+    except ReadFailed as error:
+        raise unavailable(str(error), retry_after_ms=RETRY_AFTER_MS) from None
+    if offset < log.start_offset and not log.record.compaction.is_emptied:
+        raise offset_trimmed(OffsetTrimmed(offset, log.start_offset))
+    if offset > log.end_offset:
+        raise invalid_argument(
+            f"the offset is beyond the end of the log (offset=`{offset}` end_offset=`{log.end_offset}`)"
+        )
+    return offset
+
+
 def _tombstones_expired(offset: int) -> RpcError:
     return RpcError(
         common_pb2.ERROR_REASON_OFFSET_TRIMMED,
@@ -256,5 +261,5 @@ def _tombstones_expired(offset: int) -> RpcError:
     )
 
 
-def _offset_trimmed(trimmed: OffsetTrimmed) -> RpcError:
+def offset_trimmed(trimmed: OffsetTrimmed) -> RpcError:
     return RpcError(common_pb2.ERROR_REASON_OFFSET_TRIMMED, f"{trimmed}: start at the earliest message or at a time")

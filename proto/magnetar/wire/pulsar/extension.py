@@ -23,6 +23,9 @@ DUE_TIME = struct.Struct(">q")
 CHUNK_PLACE = struct.Struct(">II")
 """The content of the extension CHUNK: the index of the chunk, and the number of chunks in its message."""
 
+ENCRYPTED_PROPERTY = "magnetar.pulsar.encrypted"
+"""The property of a message whose payload a Pulsar producer has encrypted."""
+
 _HEAD = struct.Struct(">BqqI")
 _COMPLETE, _DEDUPLICATED, _SEQUENCES, _EXTRAS = 1, 2, 4, 8
 

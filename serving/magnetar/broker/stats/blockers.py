@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 from magnetar.managed_log.errors import ReadFailed
 from magnetar.shard.dispatch.dispatcher import WaitReason
+from magnetar.shard.key_reader import KeyReaders
 from magnetar.shard.shard import ServedShard
 from magnetar.shard.subscriptions.explain import Blocker, Explanation
 from magnetar.transactions.participants import TransactionTimeouts
@@ -39,7 +40,8 @@ def transaction_blockers(shard: ServedShard, subscription: str) -> list[Blocker]
 
 def failed_read_in_shard(shard: ServedShard) -> list[pb.Cause]:
     """Returns a blocker if a reader, which has no subscription, is waiting for messages that cannot be read."""
-    problem = next((task.problem for task in shard.reader_tasks if task.problem), "")
+    of_keys = () if (readers := shard.work.find(KeyReaders)) is None else readers.problems
+    problem = next(filter(None, (*(task.problem for task in shard.reader_tasks), *of_keys)), "")
     return [encode_blocker(Blocker(WaitReason.READ_FAILED.value, shard.shard_id, detail=problem))] if problem else []
 
 

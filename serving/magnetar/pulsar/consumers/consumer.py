@@ -102,8 +102,8 @@ class OpenConsumer:
             subscription.nack(port, NackedMessages([(0, port.outbox.sent_to)]))
         if subscription is not None:
             subscription.redeliver_to(port)
-        elif port.source.reader is not None:
-            port.source.reader.rewind(self.floor)
+        else:
+            port.source.rewind(self.floor)
 
     async def last_id(self, request_id: int, client: PulsarClient) -> pb.LastId:
         """Returns the id of the last message, in the form in which this consumer gets it, and its own position."""

@@ -18,7 +18,7 @@ from magnetar.pulsar.translation.codecs import decompress
 from magnetar.wire import selection
 from magnetar.wire.batch import CHUNK, DELIVER_AT, TOMBSTONES, Codec, Columns
 from magnetar.wire.pulsar import commands_pb2 as pb
-from magnetar.wire.pulsar.extension import CHUNK_PLACE, DUE_TIME, SendDetails
+from magnetar.wire.pulsar.extension import CHUNK_PLACE, DUE_TIME, ENCRYPTED_PROPERTY, SendDetails
 from magnetar.wire.slots import SLOTS, slots_of
 
 MESSAGES_MAX = 100_000
@@ -29,7 +29,6 @@ CHUNKED_BYTES_MAX = 128 << 20
 CHUNKS_MAX = 10_000
 TIME_MS_MAX = 253_402_300_799_999
 """The end of the year 9999. Other clients cannot represent a later event time."""
-ENCRYPTED_PROPERTY = "magnetar.pulsar.encrypted"
 NO_ENCRYPTION = "a compacted topic cannot read the keys of encrypted messages: use another topic, or no encryption"
 
 Described: TypeAlias = pb.Item | pb.Envelope
