@@ -212,6 +212,33 @@ async def test_events_resume_after_any_event_across_splits_and_merges(gateway, c
         assert sorted(rest) == sorted(numbers[count:]), event["id"]
 
 
+async def test_the_events_of_one_key_resume_after_any_event_across_splits(gateway, client, topic):
+    async def messages(events, count):
+        return [await anext(events) for _ in range(count + 1)][1:]
+
+    for number in range(3):
+        await gateway.publish_numbers(range(20))
+        await gateway.publish(f'{{"n": {number}}}', key="a job")
+        if number < 2:
+            await client.admin.topics.split(topic, key="a job" if number else None)
+    async with gateway.events(key="a job", start="earliest") as events:
+        seen = await messages(events, 3)
+    assert [(one["data"]["key"], *numbers_in([one["data"]])) for one in seen] == [("a job", n) for n in range(3)]
+    for count in (1, 2):
+        async with gateway.events({"last-event-id": seen[count - 1]["id"]}, key="a job") as events:
+            assert [one["data"] for one in await messages(events, 3 - count)] == [one["data"] for one in seen[count:]]
+
+
+async def test_the_heartbeats_of_a_quiet_key_carry_its_position(start_gateway):
+    gateway = await start_gateway(limits=Limits(heartbeat_s=0.05))
+    [*_, last] = await gateway.publish_numbers(range(5))
+    async with gateway.events(key="quiet", start="earliest") as events:
+        await anext(events)
+        while (event := await anext(events)) == {":": ""}:
+            pass
+        assert (event, await anext(events)) == ({"id": f"p{last.partition(':')[0]}_5"}, {":": ""})
+
+
 async def test_an_idle_event_stream_has_heartbeats_and_ends_with_its_topic(start_gateway, client, topic):
     gateway = await start_gateway(limits=Limits(heartbeat_s=0.05))
     assert refusal(await gateway.http.get(f"{gateway.path}/events")) == (404, "topic_not_found")

@@ -163,5 +163,8 @@ bench-cold-replay: $(VENV)/.dev ## Count the disk reads that replaying a busy an
 bench-filters: $(VENV)/.dev ## Compare a subscription's filter with discarding messages in the consumer
 	$(BIN)/python tests/performance/filters.py --data-dir $(or $(DATA_DIR),.)
 
+bench-key-readers: $(VENV)/.dev ## Compare the broker's CPU time for 500 readers of different keys with that for one reader of the topic
+	$(BIN)/python tests/performance/key_readers.py --data-dir $(or $(DATA_DIR),.)
+
 bench-definitions: $(VENV)/.dev ## Measure applying and exporting a definitions file with 100 and 1,000 topics; TOPICS='n m' sets other numbers
 	$(BIN)/python tests/performance/definitions.py $(if $(TOPICS),--topics $(TOPICS)) --data-dir $(or $(DATA_DIR),.)

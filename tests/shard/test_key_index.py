@@ -30,7 +30,8 @@ def index_of(batches: list[tuple[int, bytes]], first: int = 0, *, is_compacted: 
 @pytest.mark.parametrize("seed", range(20))
 def test_the_deliveries_of_a_key_have_its_messages_and_no_others(seed) -> None:
     rng = random.Random(seed)
-    groups = [rng.choices([b"a", b"b", b"", None], k=rng.choice([1, 1, 1, 2, 30])) for _ in range(40)]
+    sizes = [1, 1, 1, 2, 30] if seed % 4 else [1]
+    groups = [rng.choices([b"a", b"b", b"", None], k=rng.choice(sizes)) for _ in range(40)]
     keys = [key for group in groups for key in group]
     position = rng.randrange(len(keys) // 2)
     index = index_of([(len(one), batch(one, codec=rng.choice([Codec.NONE, Codec.ZSTD]))) for one in groups], position)
@@ -60,3 +61,10 @@ def test_an_index_ends_before_a_batch_that_cannot_be_decoded() -> None:
 def test_a_republished_dead_letter_is_no_value_of_a_compacted_topic() -> None:
     batches = [(1, batch([b"a"])), (1, batch([b"a"], extensions=[(FOR_SUBSCRIPTION, b"workers")]))]
     assert [index_of(batches, is_compacted=one).offsets[b"a"] for one in (False, True)] == [[0, 1], [0]]
+
+
+def test_a_delivery_of_several_batches_has_a_limited_size(monkeypatch) -> None:
+    single = batch([b"a"])
+    monkeypatch.setattr("magnetar.shard.key_index.SLICE_BYTES_MAX", 3 * len(single))
+    index = index_of([(1, single)] * 4)
+    assert [index.delivery(b"a", position, 100)[1] for position in (0, 3)] == [3, 4]

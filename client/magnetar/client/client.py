@@ -7,7 +7,7 @@ import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, nullcontext
 from datetime import timedelta, tzinfo
-from functools import cached_property
+from functools import cached_property, partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self, overload
 
@@ -23,6 +23,7 @@ from magnetar.client._core.text_forms import Duration
 from magnetar.client._fetcher.assignment_task import OnShards, is_awaited
 from magnetar.client._fetcher.nacks import Backoff
 from magnetar.client._fetcher.table_fetcher import TableFetcher
+from magnetar.client._key_reader import key_reader
 from magnetar.client._producer.batching import Batching
 from magnetar.client._producer.validation import Key
 from magnetar.client._requests.caller import Caller
@@ -381,6 +382,7 @@ class Client(OnlyAsync):
         self,
         topic: str,
         *,
+        key: Key | None = None,
         start: Start = EARLIEST,
         stop: Edge | None = None,
         by_time: bool = False,
@@ -395,8 +397,9 @@ class Client(OnlyAsync):
 
         Args:
             topic: The topic name.
-            start: See `stream_consumer`. A message id is allowed only if its shard is, or was, the topic's only open
-                shard.
+            key: If set, the brokers deliver only the messages with exactly this key, in order.
+            start: See `stream_consumer`. A message id is allowed if the message has the reader's `key`, or if its shard
+                is, or was, the topic's only open shard.
             stop: If LATEST, iteration stops at the position where the topic ended when the reader was opened.
             by_time: If true, messages from all shards are merged in order of publish time. The merge waits for each
                 shard that has more messages, but only for one second for a shard that became unreachable after its last
@@ -409,20 +412,21 @@ class Client(OnlyAsync):
             timeout: See `stream_consumer`.
 
         Returns:
-            A reader that is not open yet. Entering it raises TopicNotFound if the topic is missing and is not created.
+            A reader that is not open yet. Entering it raises TopicNotFound if the topic is missing and is not created,
+            and OperationRefused if a broker is too old for `key`.
 
         Raises:
             InvalidArgument: An argument is invalid.
         """
         parts = self._entered()
         lifetime = Lifetime("reader", parent=self._lifetime)
-        reader = consumers.reader(
+        build = partial(consumers.reader, by_time=by_time) if key is None else partial(key_reader, key=key)
+        reader = build(
             parts.consuming.within(timeout),
             lifetime,
             topic,
             start=start,
             stop=stop,
-            by_time=by_time,
             create=create,
             shards=None if shards is None else frozenset(shards),
             prefetch=prefetch,

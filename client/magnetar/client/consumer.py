@@ -185,7 +185,11 @@ class Receiver(OnlyAsync, Generic[ValueT_co]):  # noqa: UP046
             check_offsets(self.topic, offsets, _parents(layout), resharded=layout.epoch > FIRST_EPOCH)
         if isinstance(self._start, MessageId | After):
             for shard_id in offsets or ():
-                check_message(self.topic, shard_id, _parents(layout))
+                self._check_message(shard_id, layout)
+
+    def _check_message(self, shard_id: int, layout: Layout) -> None:
+        """Raises InvalidArgument unless a message of this shard is a position in all shards that are read."""
+        check_message(self.topic, shard_id, _parents(layout))
 
     # --- receiving ---
 
@@ -933,7 +937,8 @@ def reader(
     shards: frozenset[int] | None,
     prefetch: int | None,
     create: bool | None,
-    kind: type[ReaderFetcher] = ReaderFetcher,
+    kind: Callable[..., ReaderFetcher] = ReaderFetcher,
+    build: Callable[[Lifetime, ConsumerCore, float, Start], Reader] = Reader,
 ) -> Reader:
     """Builds a reader. Raises InvalidArgument for invalid options."""
     if prefetch is not None and not 1 <= prefetch <= PREFETCH_MAX:
@@ -950,7 +955,7 @@ def reader(
     else:
         core = SingleTopic(lifetime, full_topic(topic), ReceiveQueue(), settings, stop_at_end=stop is not None)
     core.bursts.length_s = READER_BURST_S
-    return Reader(lifetime, core, cluster.timeout_s, start)
+    return build(lifetime, core, cluster.timeout_s, start)
 
 
 async def _all_sought(seeks: Sequence[Seek]) -> None:

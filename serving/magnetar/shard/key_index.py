@@ -6,9 +6,10 @@ have one slot for all their keys, and the slot of a Pulsar message can be that o
 Pure: this module does no I/O.
 """
 
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
+from itertools import accumulate, takewhile
 
 from google.protobuf.message import DecodeError
 
@@ -115,16 +116,18 @@ class KeyIndex:
 
     def _singles(self, offsets: Sequence[int]) -> Slice | None:
         """Returns the leading messages that each have a batch of their own, or None if fewer than two fit a slice."""
-        span, batches, times, size_bytes = self._span, list[bytes | memoryview](), list[int](), 0
-        for offset in offsets:
-            row = span.row_at(offset)
-            size_bytes += len(span.batches[row])
-            is_single = span.bounds[row + 1] - span.bounds[row] == 1
-            if not is_single or size_bytes > SLICE_BYTES_MAX or offset - offsets[0] >= COUNT_MAX:
-                break
-            batches.append(span.batches[row])
-            times.append(span.times[row])
-        return Slice(offsets[: len(batches)], [1] * len(batches), batches, times) if len(batches) > 1 else None
+        span, bounds = self._span, self._span.bounds
+        if bounds[-1] - bounds[0] == len(span.batches):  # Each row has one offset.
+            rows = [offset - bounds[0] for offset in offsets]
+        else:
+            near = offsets[: bisect_left(offsets, offsets[0] + COUNT_MAX)]
+            rows = list(takewhile(lambda row: bounds[row + 1] - bounds[row] == 1, map(span.row_at, near)))
+        batches = [span.batches[row] for row in rows]
+        if sum(map(len, batches)) > SLICE_BYTES_MAX:
+            del batches[bisect_right(list(accumulate(map(len, batches))), SLICE_BYTES_MAX) :]
+        if (count := len(batches)) < 2:
+            return None
+        return Slice(offsets[:count], [1] * count, batches, [span.times[row] for row in rows[:count]])
 
 
 def _keys_of(data: bytes | memoryview, count: int, present: bytes) -> Sequence[bytes | None]:

@@ -5,7 +5,17 @@ from collections.abc import Callable
 
 import pytest
 
-from magnetar.client import EARLIEST, LATEST, Client, InvalidArgument, Message, MessageId, Reader, ShardPosition
+from magnetar.client import (
+    EARLIEST,
+    LATEST,
+    Client,
+    InvalidArgument,
+    Message,
+    MessageId,
+    OperationRefused,
+    Reader,
+    ShardPosition,
+)
 from magnetar.client.consumer import topic_consumer_of
 from magnetar.client.positions import ReceivedShard
 from magnetar.v1 import broker_pb2
@@ -143,3 +153,10 @@ async def test_a_stream_consumer_knows_what_its_user_has_got(
         await until(lambda: topic_consumer.received().keys() == {first, second, *children})
         await until(lambda: topic_consumer.received()[first].finished)
         assert {topic_consumer.received()[child].parents for child in children} == {(first,)}
+
+
+async def test_a_broker_that_ignores_the_key_is_refused(client: Client, topic: Topic) -> None:
+    """The scripted broker knows as little of keys as one of 0.6.0."""
+    await publish(client, range(10))
+    with pytest.raises(OperationRefused, match="too old to read one key"):
+        await client.reader("clicks", key="a").__aenter__()

@@ -34,6 +34,10 @@ TRANSACTION_CHECK_S = 2.0
 def read(
     topic: TopicArgument,
     start: Annotated[str, typer.Option("--from", "-o", help="earliest, latest or an ISO 8601 time.")] = "earliest",
+    key: Annotated[str | None, typer.Option("--key", help="Print only the messages with this key.")] = None,
+    after: Annotated[
+        str | None, typer.Option("--after", metavar="ID", help="With --key: start after the message with this id.")
+    ] = None,
     count: CountOption = None,
     follow: Annotated[bool, typer.Option("--follow", "-f", help="Keep waiting for new messages.")] = False,
     table: Annotated[bool, typer.Option("--table", help="Print only the last value of each key.")] = False,
@@ -42,10 +46,10 @@ def read(
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
     """Prints the stored messages of a topic, without creating a subscription or acknowledging anything."""
-    position = parse_position(start, message_ids=False)
+    position = parse_position(start, message_ids=False) if after is None else _after(after, key, start)
     if table:
-        if follow or start != "earliest" or output is Shape.value:
-            raise typer.BadParameter("--table cannot be combined with --follow, --from or --output value")
+        if follow or start != "earliest" or key is not None or output is Shape.value:
+            raise typer.BadParameter("--table cannot be combined with --follow, --from, --key or --output value")
         run_with_client(
             server, timeout, lambda client: _explained(client, topic, _print_table(client, topic, count, output))
         )
@@ -54,10 +58,22 @@ def read(
     async def body(client: Client) -> None:
         # Check that the topic exists, because opening a reader could create it.
         await client.admin.topics.describe(topic)
-        printing = print_topic(client, topic, start=position, count=count, follow=follow, shape=output)
+        encoded = None if key is None else key.encode(errors="surrogateescape")  # A key need not be UTF-8.
+        printing = print_topic(client, topic, start=position, count=count, follow=follow, shape=output, key=encoded)
         await (printing if follow else _explained(client, topic, printing))
 
     run_with_client(server, timeout, body)
+
+
+def _after(id: str, key: str | None, start: str) -> Position:
+    from magnetar.client import After, InvalidArgument
+
+    if key is None or start != "earliest":
+        raise typer.BadParameter("--after needs --key, and cannot be combined with --from")
+    try:
+        return After(id)
+    except InvalidArgument as error:
+        raise typer.BadParameter(f"--after: {error}") from None
 
 
 async def _explained(client: Client, topic: str, printing: Awaitable[None]) -> None:
@@ -110,6 +126,7 @@ async def print_topic(
     shape: Shape,
     floors: Mapping[int, int] | None = None,
     where: Filter = (),
+    key: bytes | None = None,
 ) -> None:
     """Prints a topic's messages through a reader. `floors` gives the first offset to print in each shard."""
     from magnetar.client import LATEST
@@ -120,7 +137,7 @@ async def print_topic(
     left = count
     async with (
         client.reader(
-            topic, start=start, stop=None if follow else LATEST, create=False, schema=schema_for(shape)
+            topic, key=key, start=start, stop=None if follow else LATEST, create=False, schema=schema_for(shape)
         ) as reader,
         explaining_reads(client, topic),
     ):

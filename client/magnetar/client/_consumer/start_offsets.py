@@ -8,6 +8,7 @@ Pure: this module does no I/O.
 from collections.abc import Mapping, Sequence
 
 from magnetar.client._fetcher.ancestors import ancestors_of, begin_at
+from magnetar.client._transport.lookup import Layout, ShardLocation
 from magnetar.client.errors import InvalidArgument
 
 
@@ -38,6 +39,11 @@ def check_message(topic: str, shard_id: int, parents: Mapping[int, Sequence[int]
             f"each shard, such as start={{{shard_id}: 1200, ...}}, or use EARLIEST, LATEST or a time (topic=`{topic}` "
             f"shards=`{', '.join(map(str, sorted(parents)))}`)"
         )
+
+
+def has_key(layout: Layout, shard: ShardLocation, slot: int) -> bool:
+    """Returns whether the shard can have messages of a key with this slot. Any partition can have any key."""
+    return shard.first_slot <= slot <= shard.last_slot or (layout.has_partitions and shard.open)
 
 
 def first_in_each(offsets: Mapping[int, int], parents: Mapping[int, Sequence[int]]) -> dict[int, int | None]:

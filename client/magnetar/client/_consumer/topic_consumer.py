@@ -21,6 +21,7 @@ from typing import NamedTuple, Protocol
 from magnetar.client._consumer.buffer_watch import BufferWatch
 from magnetar.client._consumer.default_start import check_consumer_start
 from magnetar.client._consumer.receive_queue import ReceiveQueue
+from magnetar.client._consumer.start_offsets import has_key
 from magnetar.client._consumer.status import ConsumerStatus
 from magnetar.client._consumer.worker import TopicSlot
 from magnetar.client._core.completion import Completion
@@ -152,6 +153,8 @@ class TopicConsumer:
         """
         self.unknown_starts: list[int] = []
         """The shards of a reader's start position that the layout lacks."""
+        self.key_slot: int | None = None
+        """For a reader of one key, the key's slot. Shards that cannot have the key are not read."""
         self.retired = deque[int](maxlen=RETIRED_MAX)
         """The deleted shards that are known to have belonged to the topic."""
         self._cluster, self._kind, self._start, self._create, self._prefetch, self.only = settings
@@ -180,7 +183,7 @@ class TopicConsumer:
             await self.letters.open()
         host = socket.gethostname()[:HOST_CHARACTERS_MAX]
         self.consumer_name = f"{host}-{os.getpid()}-{secrets.token_hex(6)}"
-        self._first = frozenset(shard.shard_id for shard in layout.shards)
+        self._first = frozenset(shard.shard_id for shard in self._with_key(layout))
         self._adopt(layout)
         self._unlisten = self._cluster.layouts.listen(self.topic, self._adopt)
         with suppress(TimeoutError):
@@ -303,6 +306,8 @@ class TopicConsumer:
 
     def _adopt(self, layout: Layout, *, is_other_cluster: bool = False) -> None:
         same = layout.same_shards(self._layout)
+        if self.key_slot is not None and layout.has_partitions != self._layout.has_partitions:
+            same = False  # A topic gets partitions when a Kafka or Pulsar client first uses it.
         if layout.is_older(self._layout) and not is_other_cluster:
             return
         may_come_back = 0 < layout.created_us < self._layout.created_us
@@ -310,7 +315,7 @@ class TopicConsumer:
         if same:
             return
         self._open = frozenset(shard.shard_id for shard in layout.shards if shard.open)
-        read = [shard for shard in layout.shards if self._is_read(shard.shard_id)]
+        read = [shard for shard in self._with_key(layout) if self._is_read(shard.shard_id)]
         self._ancestors.adopt({shard.shard_id: shard.parents for shard in read})
         for location in read:
             if location.shard_id not in self.fetchers:
@@ -330,6 +335,9 @@ class TopicConsumer:
             self._continue_with(self.fetchers)
         # Wake the application, because a reader may be waiting for a shard that has now been deleted.
         self.status.changed.set()
+
+    def _with_key(self, layout: Layout) -> list[ShardLocation]:
+        return [one for one in layout.shards if self.key_slot is None or has_key(layout, one, self.key_slot)]
 
     def _is_read(self, shard_id: int) -> bool:
         """Returns whether the shard is read. A reader that stops at the end skips shards that appear later."""

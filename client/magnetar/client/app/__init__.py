@@ -15,5 +15,6 @@ can be made from any thread.
 from magnetar.client.app._client import SharedClient, shared
 from magnetar.client.app._consumer import SharedQueueConsumer
 from magnetar.client.app._producer import SharedProducer
+from magnetar.client.app._reader import SharedReader
 
-__all__ = ["SharedClient", "SharedProducer", "SharedQueueConsumer", "shared"]
+__all__ = ["SharedClient", "SharedProducer", "SharedQueueConsumer", "SharedReader", "shared"]

@@ -22,10 +22,11 @@ from magnetar.client._transport.credentials import TokenLike
 from magnetar.client.app._connection import Connection
 from magnetar.client.app._consumer import SharedQueueConsumer
 from magnetar.client.app._producer import SharedProducer
+from magnetar.client.app._reader import SharedReader
 from magnetar.client.client import FROM_ENVIRONMENT
 from magnetar.client.errors import InvalidArgument
 from magnetar.client.message import Message
-from magnetar.client.positions import UNFINISHED, Start
+from magnetar.client.positions import EARLIEST, UNFINISHED, Start
 from magnetar.client.producer import PENDING_BYTES_DEFAULT, Compression, KeyHash
 from magnetar.client.schema import ReplyT, SchemaLike, SchemaOf, SentT, ValueT
 
@@ -36,7 +37,7 @@ class SharedClient:
     It connects on first use, and again after a fork or `close`. When the process exits, it flushes its producers.
 
     It also flushes and disconnects before a fork. A child cannot connect if it was forked during `run`, inside
-    `connection()`, or during a call that did not end within 5 s.
+    `connection()`, while a reader was open, or during a call that did not end within 5 s.
     """
 
     def __init__(self, connect: Callable[[], sync.Client]) -> None:
@@ -89,6 +90,25 @@ class SharedClient:
         inspect.signature(sync.Client.queue_consumer).bind(self, topic, subscription=subscription, **options)
         options |= {"schema": schema, "start": start}
         return SharedQueueConsumer(self._connection, topic, checked_name("subscription", subscription), options)
+
+    def reader(
+        self,
+        topic: str,
+        *,
+        key: Key | None = None,
+        start: Start = EARLIEST,
+        schema: SchemaOf[ValueT] | None = None,
+        **options: Any,
+    ) -> SharedReader[ValueT]:
+        """Creates a reader for `async with` in any event loop. See `magnetar.client.Client.reader` for the options.
+
+        async with shared().reader("progress", key=job_id) as reader:
+            async for message in reader:
+                yield f"id: {message.id}\\ndata: {message.payload.decode()}\\n\\n"
+        """
+        inspect.signature(sync.Client.reader).bind(self, topic, **options)
+        options |= {"key": key, "start": start, "schema": schema}
+        return SharedReader(self._connection, topic, lambda client: client.reader(topic, **options))
 
     def run(
         self,
@@ -184,7 +204,7 @@ class SharedClient:
 
     @contextmanager
     def connection(self) -> Iterator[sync.Client]:
-        """Yields the underlying client, for administration and readers. Do not close it or keep it."""
+        """Yields the underlying client, for administration and blocking readers. Do not close it or keep it."""
         with self._connection.using(holds=True) as opened:
             yield opened.client
 

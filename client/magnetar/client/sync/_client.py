@@ -233,6 +233,7 @@ class Client(OnlyBlocking):
         self,
         topic: str,
         *,
+        key: Key | None = None,
         start: Start = EARLIEST,
         stop: Edge | None = None,
         by_time: bool = False,
@@ -245,6 +246,7 @@ class Client(OnlyBlocking):
         """Creates a reader to use in a `with` block. See `magnetar.client.Client.reader`."""
         inner = self._inner.reader(
             topic,
+            key=key,
             start=start,
             stop=stop,
             by_time=by_time,

@@ -65,12 +65,14 @@ class Gateway:
         return published
 
     @asynccontextmanager
-    async def reader(self, token: str, topic: str, start: Start, *, follow: bool) -> AsyncIterator[Reader]:
+    async def reader(
+        self, token: str, topic: str, start: Start, *, follow: bool, key: str | None = None
+    ) -> AsyncIterator[Reader]:
         """Opens a reader. It fetches only a limited number of messages ahead, so a slow caller slows it down."""
         stop = None if follow else LATEST
         async with (
             self.callers.client(token) as client,
-            client.reader(topic, start=start, stop=stop, create=False, prefetch=RECEIVED_MAX) as reader,
+            client.reader(topic, key=key, start=start, stop=stop, create=False, prefetch=RECEIVED_MAX) as reader,
         ):
             yield reader
 

@@ -69,7 +69,7 @@ async def events(exchange: Exchange, values: Values) -> None:
     last_id = exchange.headers.get("last-event-id")
     start = _after_event(last_id) if last_id else start_of(values["start"])
     try:
-        work = _follow(exchange, _topic(values), start)
+        work = _follow(exchange, _topic(values), start, values["key"])
         await exchange.while_connected(exchange.gateway.streams, work)
     except MagnetarError as error:
         if not exchange.is_started:
@@ -101,22 +101,29 @@ def _position_fields(headers: Mapping[str, str]) -> str:
     return "event: position\ndata\n" if is_new_source else ""
 
 
-async def _follow(exchange: Exchange, topic: str, start: Start) -> None:
+async def _follow(exchange: Exchange, topic: str, start: Start, key: str | None) -> None:
     gateway = exchange.gateway
-    async with gateway.reader(exchange.token, topic, start, follow=True) as reader:
+    async with gateway.reader(exchange.token, topic, start, follow=True, key=key) as reader:
         await exchange.start(200, EVENT_STREAM)
         # With this id, a caller that reconnects before the first message misses nothing that was published meanwhile.
-        greeting = f"retry: {RECONNECT_MS}\nid: {position_text(offsets_of(reader))}\n"
+        last_id = position_text(offsets_of(reader))
+        greeting = f"retry: {RECONNECT_MS}\nid: {last_id}\n"
         await exchange.write(f"{greeting}{_position_fields(exchange.headers)}\n".encode())
         while True:
             messages = await reader.receive_batch(EVENTS_AT_ONCE, gateway.limits.heartbeat_s)
-            positions = positions_after([message.id for message in messages], offsets_of(reader))
+            offsets = offsets_of(reader)
+            positions = positions_after([message.id for message in messages], offsets)
             for part in parts_of(messages):
                 decoded = await gateway.values.of(exchange.token, messages[part])
                 events = zip(positions[part], map(message_text, map(_described, messages[part]), decoded), strict=True)
                 await exchange.write("".join(f"id: {id}\ndata: {data}\n\n" for id, data in events).encode())
+            position = position_text(offsets)
             if not messages:
-                await exchange.write(b":\n\n")
+                # The position of a quiet key moves with the topic. A caller that resumed at the key's last message
+                # would be refused once retention has deleted that message.
+                has_moved = key is not None and position != last_id
+                await exchange.write(f"id: {position}\n\n".encode() if has_moved else b":\n\n")
+            last_id = position
             gateway.metrics.delivered.inc(len(messages))
 
 

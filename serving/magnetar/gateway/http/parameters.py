@@ -60,7 +60,10 @@ READ = (
     Parameter("start", "string", f"Where to start: {_STARTS}.", "earliest"),
     Parameter("max_messages", "integer", "The maximum number of messages to return.", 100, 1, RECEIVED_MAX),
 )
-EVENTS = (Parameter("start", "string", f"Where to start unless there is a `Last-Event-ID`: {_STARTS}.", "latest"),)
+EVENTS = (
+    Parameter("start", "string", f"Where to start unless there is a `Last-Event-ID`: {_STARTS}.", "latest"),
+    Parameter("key", "string", "Only the messages with this key are sent."),
+)
 PULL = (
     Parameter("max_messages", "integer", "The maximum number of messages to return.", 1, 1, RECEIVED_MAX),
     Parameter("wait", "number", "Seconds to wait for the first message.", 5, 0, WAIT_S_MAX),
