@@ -117,6 +117,7 @@ if TYPE_CHECKING:
         RebalanceVerification,
     )
     from magnetar.client._admin.results import (
+        BacklogByKey,
         BookieDescription,
         BookieMaintenance,
         BookieOrder,
@@ -142,6 +143,7 @@ if TYPE_CHECKING:
         SegmentDescription,
         ShardArchive,
         ShardDescription,
+        SlotBacklog,
         SubscriptionDeletion,
         SubscriptionDescription,
         SubscriptionSummary,
@@ -180,6 +182,7 @@ __all__ = [
     "ArchiveDamaged",
     "ArchiveReport",
     "AutoBalancing",
+    "BacklogByKey",
     "Backoff",
     "Batching",
     "BookieDescription",
@@ -291,6 +294,7 @@ __all__ = [
     "ShardDescription",
     "ShardPosition",
     "ShardTraffic",
+    "SlotBacklog",
     "Start",
     "StreamConsumer",
     "SubjectDescription",

@@ -591,17 +591,26 @@ class Subscriptions(GroupOffsetCalls, ControlCalls):
         response = await self._ask("SearchSubscriptions", request, admin_pb2.SearchSubscriptionsResponse)
         return subscription_matches(response)
 
-    async def describe(self, topic: str, subscription: str, *, open_only: bool = False) -> SubscriptionDescription:
+    async def describe(
+        self, topic: str, subscription: str, *, open_only: bool = False, by_key: bool = False
+    ) -> SubscriptionDescription:
         """Returns the subscription's positions and consumers and, if nothing is being delivered, the reason.
 
-        `open_only` has the same meaning as in `list`.
+        Args:
+            topic: The topic name.
+            subscription: The subscription name.
+            open_only: As in `list`.
+            by_key: If true, the result has the keys with the largest backlog in a queue. The brokers read up to 64 MiB
+                of its messages for that, which takes up to about two seconds.
         """
         request = admin_pb2.DescribeSubscriptionRequest(
             topic=full_topic(topic),
             subscription=subscription,  # Not validated: a Kafka consumer group can have any name.
             open_only=open_only,
+            by_key=by_key,
         )
-        response = await self._ask("DescribeSubscription", request, admin_pb2.DescribeSubscriptionResponse)
+        ask = self._call if by_key else self._ask  # A second broker would only repeat a slow count.
+        response = await ask("DescribeSubscription", request, admin_pb2.DescribeSubscriptionResponse)
         return subscription_description(response.subscription)
 
     async def explain(self, topic: str, subscription: str | None = None, *, open_only: bool = False) -> Sequence[Cause]:

@@ -390,18 +390,42 @@ class SubscriptionSummary(_message.Message):
     def __init__(self, subscription: _Optional[str] = ..., type: _Optional[_Union[_metadata_pb2.SubscriptionType, str]] = ..., backlog_messages: _Optional[int] = ..., consumers: _Optional[int] = ..., uncounted_shards: _Optional[int] = ..., where: _Optional[_Iterable[_Union[_metadata_pb2.FilterCondition, _Mapping]]] = ..., controls: _Optional[_Union[_metadata_pb2.DeliveryControls, _Mapping]] = ...) -> None: ...
 
 class DescribeSubscriptionRequest(_message.Message):
-    __slots__ = ("topic", "subscription", "open_only", "aborted_in", "gaps")
+    __slots__ = ("topic", "subscription", "open_only", "aborted_in", "gaps", "by_key")
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     SUBSCRIPTION_FIELD_NUMBER: _ClassVar[int]
     OPEN_ONLY_FIELD_NUMBER: _ClassVar[int]
     ABORTED_IN_FIELD_NUMBER: _ClassVar[int]
     GAPS_FIELD_NUMBER: _ClassVar[int]
+    BY_KEY_FIELD_NUMBER: _ClassVar[int]
     topic: str
     subscription: str
     open_only: bool
     aborted_in: OffsetRange
     gaps: _containers.RepeatedCompositeFieldContainer[_common_pb2.Range]
-    def __init__(self, topic: _Optional[str] = ..., subscription: _Optional[str] = ..., open_only: bool = ..., aborted_in: _Optional[_Union[OffsetRange, _Mapping]] = ..., gaps: _Optional[_Iterable[_Union[_common_pb2.Range, _Mapping]]] = ...) -> None: ...
+    by_key: bool
+    def __init__(self, topic: _Optional[str] = ..., subscription: _Optional[str] = ..., open_only: bool = ..., aborted_in: _Optional[_Union[OffsetRange, _Mapping]] = ..., gaps: _Optional[_Iterable[_Union[_common_pb2.Range, _Mapping]]] = ..., by_key: bool = ...) -> None: ...
+
+class BacklogByKey(_message.Message):
+    __slots__ = ("slots", "counted_messages", "is_complete")
+    SLOTS_FIELD_NUMBER: _ClassVar[int]
+    COUNTED_MESSAGES_FIELD_NUMBER: _ClassVar[int]
+    IS_COMPLETE_FIELD_NUMBER: _ClassVar[int]
+    slots: _containers.RepeatedCompositeFieldContainer[SlotBacklog]
+    counted_messages: int
+    is_complete: bool
+    def __init__(self, slots: _Optional[_Iterable[_Union[SlotBacklog, _Mapping]]] = ..., counted_messages: _Optional[int] = ..., is_complete: bool = ...) -> None: ...
+
+class SlotBacklog(_message.Message):
+    __slots__ = ("slot", "messages", "key", "is_key_cut")
+    SLOT_FIELD_NUMBER: _ClassVar[int]
+    MESSAGES_FIELD_NUMBER: _ClassVar[int]
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    IS_KEY_CUT_FIELD_NUMBER: _ClassVar[int]
+    slot: int
+    messages: int
+    key: bytes
+    is_key_cut: bool
+    def __init__(self, slot: _Optional[int] = ..., messages: _Optional[int] = ..., key: _Optional[bytes] = ..., is_key_cut: bool = ...) -> None: ...
 
 class DescribeSubscriptionResponse(_message.Message):
     __slots__ = ("subscription", "aborted", "offset_causes")
@@ -439,7 +463,7 @@ class AbortedRanges(_message.Message):
     def __init__(self, ranges: _Optional[_Iterable[_Union[_common_pb2.Range, _Mapping]]] = ..., has_more: bool = ...) -> None: ...
 
 class SubscriptionDescription(_message.Message):
-    __slots__ = ("subscription", "type", "backlog_messages", "backlog_bytes", "oldest_age_s", "shards", "consumers", "waiting_for", "causes", "uncounted_shards", "key_ordered", "where", "controls")
+    __slots__ = ("subscription", "type", "backlog_messages", "backlog_bytes", "oldest_age_s", "shards", "consumers", "waiting_for", "causes", "uncounted_shards", "key_ordered", "where", "controls", "by_key")
     SUBSCRIPTION_FIELD_NUMBER: _ClassVar[int]
     TYPE_FIELD_NUMBER: _ClassVar[int]
     BACKLOG_MESSAGES_FIELD_NUMBER: _ClassVar[int]
@@ -453,6 +477,7 @@ class SubscriptionDescription(_message.Message):
     KEY_ORDERED_FIELD_NUMBER: _ClassVar[int]
     WHERE_FIELD_NUMBER: _ClassVar[int]
     CONTROLS_FIELD_NUMBER: _ClassVar[int]
+    BY_KEY_FIELD_NUMBER: _ClassVar[int]
     subscription: str
     type: _metadata_pb2.SubscriptionType
     backlog_messages: int
@@ -466,7 +491,8 @@ class SubscriptionDescription(_message.Message):
     key_ordered: bool
     where: _containers.RepeatedCompositeFieldContainer[_metadata_pb2.FilterCondition]
     controls: _metadata_pb2.DeliveryControls
-    def __init__(self, subscription: _Optional[str] = ..., type: _Optional[_Union[_metadata_pb2.SubscriptionType, str]] = ..., backlog_messages: _Optional[int] = ..., backlog_bytes: _Optional[int] = ..., oldest_age_s: _Optional[float] = ..., shards: _Optional[_Iterable[_Union[CursorDescription, _Mapping]]] = ..., consumers: _Optional[_Iterable[_Union[ConsumerDescription, _Mapping]]] = ..., waiting_for: _Optional[_Iterable[str]] = ..., causes: _Optional[_Iterable[_Union[Cause, _Mapping]]] = ..., uncounted_shards: _Optional[int] = ..., key_ordered: bool = ..., where: _Optional[_Iterable[_Union[_metadata_pb2.FilterCondition, _Mapping]]] = ..., controls: _Optional[_Union[_metadata_pb2.DeliveryControls, _Mapping]] = ...) -> None: ...
+    by_key: BacklogByKey
+    def __init__(self, subscription: _Optional[str] = ..., type: _Optional[_Union[_metadata_pb2.SubscriptionType, str]] = ..., backlog_messages: _Optional[int] = ..., backlog_bytes: _Optional[int] = ..., oldest_age_s: _Optional[float] = ..., shards: _Optional[_Iterable[_Union[CursorDescription, _Mapping]]] = ..., consumers: _Optional[_Iterable[_Union[ConsumerDescription, _Mapping]]] = ..., waiting_for: _Optional[_Iterable[str]] = ..., causes: _Optional[_Iterable[_Union[Cause, _Mapping]]] = ..., uncounted_shards: _Optional[int] = ..., key_ordered: bool = ..., where: _Optional[_Iterable[_Union[_metadata_pb2.FilterCondition, _Mapping]]] = ..., controls: _Optional[_Union[_metadata_pb2.DeliveryControls, _Mapping]] = ..., by_key: _Optional[_Union[BacklogByKey, _Mapping]] = ...) -> None: ...
 
 class CursorDescription(_message.Message):
     __slots__ = ("shard_id", "floor", "acked_above_floor", "end_offset", "backlog_messages", "backlog_bytes", "unacked_messages", "none_due_before_us")
@@ -1016,7 +1042,7 @@ class RecommendedCommand(_message.Message):
     def __init__(self, arguments: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class DescribeShardRequest(_message.Message):
-    __slots__ = ("topic", "shard_id", "segments", "subscriptions", "ages", "causes", "positions", "open_only", "traffic", "last_batch", "batch_at", "aborted_in", "gaps")
+    __slots__ = ("topic", "shard_id", "segments", "subscriptions", "ages", "causes", "positions", "open_only", "traffic", "last_batch", "batch_at", "aborted_in", "gaps", "by_key_bytes")
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     SHARD_ID_FIELD_NUMBER: _ClassVar[int]
     SEGMENTS_FIELD_NUMBER: _ClassVar[int]
@@ -1030,6 +1056,7 @@ class DescribeShardRequest(_message.Message):
     BATCH_AT_FIELD_NUMBER: _ClassVar[int]
     ABORTED_IN_FIELD_NUMBER: _ClassVar[int]
     GAPS_FIELD_NUMBER: _ClassVar[int]
+    BY_KEY_BYTES_FIELD_NUMBER: _ClassVar[int]
     topic: str
     shard_id: int
     segments: bool
@@ -1043,7 +1070,8 @@ class DescribeShardRequest(_message.Message):
     batch_at: int
     aborted_in: _common_pb2.Range
     gaps: _containers.RepeatedCompositeFieldContainer[_common_pb2.Range]
-    def __init__(self, topic: _Optional[str] = ..., shard_id: _Optional[int] = ..., segments: bool = ..., subscriptions: _Optional[_Iterable[str]] = ..., ages: bool = ..., causes: bool = ..., positions: _Optional[_Iterable[int]] = ..., open_only: bool = ..., traffic: bool = ..., last_batch: bool = ..., batch_at: _Optional[int] = ..., aborted_in: _Optional[_Union[_common_pb2.Range, _Mapping]] = ..., gaps: _Optional[_Iterable[_Union[_common_pb2.Range, _Mapping]]] = ...) -> None: ...
+    by_key_bytes: int
+    def __init__(self, topic: _Optional[str] = ..., shard_id: _Optional[int] = ..., segments: bool = ..., subscriptions: _Optional[_Iterable[str]] = ..., ages: bool = ..., causes: bool = ..., positions: _Optional[_Iterable[int]] = ..., open_only: bool = ..., traffic: bool = ..., last_batch: bool = ..., batch_at: _Optional[int] = ..., aborted_in: _Optional[_Union[_common_pb2.Range, _Mapping]] = ..., gaps: _Optional[_Iterable[_Union[_common_pb2.Range, _Mapping]]] = ..., by_key_bytes: _Optional[int] = ...) -> None: ...
 
 class DescribeShardResponse(_message.Message):
     __slots__ = ("shard", "subscriptions", "causes", "positions", "ages_s", "idle", "traffic", "last_batch", "batch_at", "aborted", "offset_causes")

@@ -121,3 +121,18 @@ def test_bad_input_is_refused_with_a_remedy(run) -> None:
         ("resume missing s", 1, "missing"),
     ]:
         assert run(f"subscriptions {command}").is_refused(code, words)
+
+
+def test_describe_and_why_show_the_keys_that_fill_a_queue_as_text(run, server) -> None:
+    run("topics create filled")
+    run("subscriptions create filled work --type queue")
+    with connect(server) as client, client.producer("filled") as producer:
+        for key in ["acme"] * 3 + ["\x1b[2J\n[red]"] * 2 + [b"\xff"]:
+            producer.send(b"x", key=key)
+    shown = [["acme", "3"], [r"\x1b[2J\n[red]", "2"], ["0xff", "1"]]
+    table = rows(run("subscriptions describe filled work"))
+    assert [row[:2] for row in table[table.index(["key", "backlog", "slot"]) + 1 :][:3]] == shown
+    for command in ("why filled work", "why filled"):
+        assert [row[::-1] for row in rows(run(command))[-3:]] == shown
+    slots = asked(run, "subscriptions describe filled work")["by_key"]["slots"]
+    assert [one["key"] or one["key_base64"] for one in slots] == ["acme", "\x1b[2J\n[red]", "/w=="]

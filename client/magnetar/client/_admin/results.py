@@ -11,7 +11,7 @@ from typing import Literal
 from magnetar.client._admin.controls import SubscriptionPause, controls_of
 from magnetar.client._admin.incidents import DownServer, HealthIncident
 from magnetar.client._admin.traffic import ClusterOverview
-from magnetar.client.message import from_microseconds
+from magnetar.client.message import from_microseconds, readable_key
 from magnetar.v1 import admin_pb2, metadata_pb2, repair_pb2
 
 SUBSCRIPTION_TYPES = {
@@ -253,6 +253,36 @@ class ConsumerDescription:
 
 
 @dataclass(frozen=True, slots=True)
+class SlotBacklog:
+    """The unacknowledged messages of the keys that share one slot, which is usually one key.
+
+    Attributes:
+        key: The key of one of these messages, as in `Message.key`.
+        is_key_cut: Whether `key` is only the start of a key of more than 256 bytes.
+    """
+
+    slot: int
+    messages: int
+    key: str | bytes | None
+    is_key_cut: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class BacklogByKey:
+    """The slots with the largest backlog in a queue.
+
+    Attributes:
+        slots: Up to ten slots, the largest first.
+        counted_messages: How many messages were counted, including those of other slots.
+        is_complete: If false, only a part of the backlog was counted, and each number is a lower bound.
+    """
+
+    slots: tuple[SlotBacklog, ...]
+    counted_messages: int
+    is_complete: bool
+
+
+@dataclass(frozen=True, slots=True)
 class SubscriptionDescription:
     """The full description of a subscription.
 
@@ -264,6 +294,7 @@ class SubscriptionDescription:
         paused: The subscription's pause, or None if it is not paused.
         rate: The limit on deliveries per second, or None. `concurrency` is the limit on outstanding deliveries.
         fair: Whether the queue serves its keys in rotation. `per_key` limits each key's outstanding deliveries.
+        by_key: The keys with the largest backlog. None unless they were requested, and for streams and Kafka groups.
     """
 
     subscription: str
@@ -282,6 +313,7 @@ class SubscriptionDescription:
     concurrency: int | None = None
     fair: bool = False
     per_key: int | None = None
+    by_key: BacklogByKey | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -735,7 +767,16 @@ def subscription_description(subscription: admin_pb2.SubscriptionDescription) ->
         subscription.key_ordered,
         where_of(subscription.where),
         **controls_of(subscription.controls),
+        by_key=_backlog_by_key(subscription.by_key) if subscription.HasField("by_key") else None,
     )
+
+
+def _backlog_by_key(found: admin_pb2.BacklogByKey) -> BacklogByKey:
+    slots = tuple(
+        SlotBacklog(one.slot, one.messages, readable_key(one.key if one.HasField("key") else None), one.is_key_cut)
+        for one in found.slots
+    )
+    return BacklogByKey(slots, found.counted_messages, found.is_complete)
 
 
 def where_of(conditions: Iterable[metadata_pb2.FilterCondition]) -> Mapping[str, tuple[str, ...]] | None:

@@ -13,6 +13,7 @@ from typing import Protocol, TypeVar
 
 from google.protobuf.message import Message
 
+from magnetar.broker.stats.backlog_by_key import count_by_key
 from magnetar.broker.stats.blocked_recovery import awaited_bookies, waiting_for
 from magnetar.broker.stats.blockers import causes_in_shard, failed_read_in_shard, quota_in_shard, transaction_in_shard
 from magnetar.broker.stats.describe import (
@@ -154,6 +155,8 @@ class ShardOwners:
                 described.causes.extend(await causes_in_shard(name, shard, blockers))
             if request.ages:
                 described.oldest_age_s = await oldest_age_s(name, shard, self._now_us())
+            if request.by_key_bytes:
+                described.by_key.CopyFrom(await count_by_key(shard, name, request.by_key_bytes))
         for offset in request.positions:
             await describe_position(response, shard, offset, self._now_us(), exact=request.ages)
         if request.traffic:

@@ -12,6 +12,7 @@ from magnetar.client import (
     BookieDescription,
     ClusterTraffic,
     ClusterUsage,
+    SubscriptionDescription,
     SubscriptionMatches,
     SubscriptionSummary,
     TopicDescription,
@@ -77,6 +78,9 @@ DEAD_LETTER_TOPICS = 1_000
 
 LARGEST = 1_000
 """The number of topics that are ranked by size."""
+
+BY_KEY_S = 60.0
+"""How often the open page of a queue makes the brokers read its backlog."""
 
 
 class LivePages:
@@ -213,7 +217,8 @@ class LivePages:
             return group_page(topic, described, layout.partitions if layout else (), charts, actions)
         causes = await get(("causes", topic, name), lambda: subscriptions.explain(topic, name, open_only=True))
         actions = subscription_actions(topic, described.value) if self._permissions.changes else []
-        page = subscription_page(topic, name, described, causes, actions, charts)
+        by_key = await self._by_key(topic, described.value)
+        page = subscription_page(topic, name, described, causes, actions, charts, by_key)
         if name == REDRIVE:
             return with_dead_letters(page, None, [await self._letters(topic)], self._permissions)
         if described.value.type == "stream":
@@ -232,6 +237,13 @@ class LivePages:
         )
         matches = found.value.matches if found.value else ()
         return named_topics(topic, subscription, (one.topic for one in matches if one.subscription == REDRIVE))
+
+    async def _by_key(self, topic: str, found: SubscriptionDescription) -> Seen[SubscriptionDescription] | None:
+        """Counts a queue's backlog by key. Keys are parts of messages, so only users who may read those see them."""
+        if not self._permissions.messages or found.type == "stream" or not found.backlog_messages:
+            return None
+        ask = partial(self._admin.subscriptions.describe, topic, found.subscription, open_only=True, by_key=True)
+        return await self._responses.get(("backlog by key", topic, found.subscription), ask, BY_KEY_S)
 
     async def _letters(self, dead_topic: str) -> Seen[WaitingLetters]:
         ask = partial(waiting_letters, self._own.client, dead_topic, reads=self._permissions.messages)

@@ -38,6 +38,7 @@ from magnetar.console.widgets.page import (
 )
 from magnetar.console.widgets.paging import Paging
 from magnetar.console.widgets.shard_map import shard_map
+from magnetar.text.backlog_by_key import has_keys, key_text, partial_count
 from magnetar.text.controls import control_facts, control_summary
 from magnetar.text.format import at_least, human_bytes, human_seconds, number_of
 from magnetar.text.shards import stalled_shards
@@ -294,6 +295,7 @@ def subscription_page(
     causes: Seen[Sequence[Cause]],
     actions: Sequence[tuple[str, str]] = (),
     charts: Sequence[Chart] = (),
+    by_key: Seen[SubscriptionDescription] | None = None,
 ) -> Page:
     found = subscription.value
     words = (short(topic), name)
@@ -318,7 +320,12 @@ def subscription_page(
         remarks=[*missing([subscription, causes]), *notes],
         figures=[] if found is None else _lag(found),
         charts=charts,
-        sections=[_why(causes), _consumers(topic, subscription), _positions(topic, subscription)],
+        sections=[
+            _why(causes),
+            *_largest_keys(words, by_key),
+            _consumers(topic, subscription),
+            _positions(topic, subscription),
+        ],
         links=[(f"Topic {short(topic)}", topic_path(topic))],
         command=command("subscriptions", "describe", *words),
     )
@@ -385,6 +392,25 @@ def _why(causes: Seen[Sequence[Cause]]) -> Section:
         for cause in causes.value or ()
     ]
     return Section("Delivery status", empty=empty(causes, "Messages are being delivered."), remarks=remarks)
+
+
+def _largest_keys(words: tuple[str, str], counted: Seen[SubscriptionDescription] | None) -> list[Section]:
+    if counted is None or counted.value is None or (found := counted.value.by_key) is None:
+        return []
+    title, partial = "Keys with the largest backlog", partial_count(found, counted.value.backlog_messages)
+    if not found.slots and partial:
+        text = f"The backlog is not counted by key. `{command('subscriptions', 'describe', *words)}` counts it"
+        return [Section(title, remarks=[remark("", text)])]
+    rows = [
+        (
+            Cell(key_text(one), is_code=True),
+            Cell(f"{one.messages:,}", "or more" if partial else "", is_number=True),
+            Cell(str(one.slot), is_number=True),
+        )
+        for one in found.slots
+    ]
+    note = f"Keys that share a slot count as one. Counted {human_seconds(counted.age_s)} ago. {_sentence(partial)}"
+    return [Section(title, ("key", "backlog", "slot"), rows, note=note.strip())] if has_keys(found) else []
 
 
 def _sentence(text: str) -> str:

@@ -1,5 +1,6 @@
 """`magnetar subscriptions`: durable positions in topics."""
 
+import base64
 import json
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Annotated, cast
@@ -25,6 +26,7 @@ from magnetar.cli.framework.command import (
 from magnetar.cli.framework.output import Counted, Size, emit_facts, emit_json, emit_table, human_seconds, note, plain
 from magnetar.cli.framework.position import parse_position, parse_start, parse_where
 from magnetar.cli.framework.undo_hint import UndoHint
+from magnetar.text.backlog_by_key import has_keys, key_text, partial_count
 from magnetar.text.controls import control_facts, control_summary
 from magnetar.text.format import at_least
 from magnetar.text.offset_changes import effect
@@ -122,16 +124,25 @@ def describe(
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
-    """Shows a subscription's backlog, cursors and consumers, and the reason if messages are waiting."""
+    """Shows a subscription's backlog, cursors, consumers and largest keys, and the reason if messages are waiting."""
 
     async def body(client: Client) -> SubscriptionDescription:
-        return await client.admin.subscriptions.describe(topic, subscription)
+        return await client.admin.subscriptions.describe(topic, subscription, by_key=True)
 
     description = run_with_client(server, timeout, body)
     if output is Output.json:
-        emit_json(plain(description))
+        emit_json(_as_json(description))
     else:
         _show(description)
+
+
+def _as_json(description: SubscriptionDescription) -> object:
+    """Writes a binary key as `magnetar read` does."""
+    found = plain(description)
+    for slot in found["by_key"]["slots"] if description.by_key else ():
+        if isinstance(slot["key"], bytes):
+            slot |= {"key": None, "key_base64": base64.b64encode(slot["key"]).decode()}
+    return found
 
 
 def _show(description: SubscriptionDescription) -> None:
@@ -173,10 +184,24 @@ def _show(description: SubscriptionDescription) -> None:
                 for one in description.consumers
             ],
         )  # fmt: skip
+    _show_keys(description)
     if description.waiting_for:
         print()
     for reason in description.waiting_for:
         print(f"waiting for: {reason}")
+
+
+def _show_keys(description: SubscriptionDescription) -> None:
+    if (found := description.by_key) is None:
+        return
+    if has_keys(found):
+        print()
+        rows = [
+            (key_text(one), Counted(one.messages, is_complete=found.is_complete), str(one.slot)) for one in found.slots
+        ]
+        emit_table(["key", "backlog", "slot"], rows)
+    if (has_keys(found) or not found.slots) and (partial := partial_count(found, description.backlog_messages)):
+        print(partial)
 
 
 @app.command()

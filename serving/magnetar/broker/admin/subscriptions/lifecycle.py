@@ -5,6 +5,7 @@ from collections.abc import Callable, Sequence
 from copy import copy
 from functools import partial
 
+from magnetar.broker.stats.backlog_by_key import merged, read_limits
 from magnetar.broker.stats.describe import cursor_at
 from magnetar.broker.stats.group_reports import GroupReports
 from magnetar.broker.stats.shard_owners import CHANGES_OWNER, ShardOwners
@@ -132,7 +133,34 @@ class SubscriptionAdmin:
         if described is None:
             records = [await self._record(topic, checked_name("subscription", name))]
             [described] = await self._describe(topic, records, ages=True, open_only=request.open_only)
+            if request.by_key and records[0].type is not SubscriptionType.STREAM:
+                described.by_key.CopyFrom(await self._count_by_key(topic, described, open_only=request.open_only))
         return pb.DescribeSubscriptionResponse(subscription=described)
+
+    async def _count_by_key(
+        self, topic: str, described: pb.SubscriptionDescription, *, open_only: bool
+    ) -> pb.BacklogByKey:
+        limits = read_limits(described.shards)
+
+        async def count(shard_id: int) -> pb.BacklogByKey | None:
+            request = pb.DescribeShardRequest(
+                topic=topic,
+                shard_id=shard_id,
+                subscriptions=[described.subscription],
+                open_only=open_only,
+                by_key_bytes=limits[shard_id],
+            )
+            found = await self._owners.describe(request)
+            return None if found is None else found.subscriptions[0].by_key
+
+        shards = (await self._topics.get(topic)).shards
+        has_sealed = any(one.shard_id in limits and one.state is ShardState.SEALED for one in shards)
+        waiting = sum(one.backlog_messages > 0 for one in described.shards)
+        return merged(
+            await bounded_map(count, list(limits)),
+            has_all_shards=waiting == len(limits) and not described.uncounted_shards,
+            share_slots=has_sealed and len(limits) > 1,
+        )
 
     @rpc("SeekSubscription", needs=Rule.CONSUME, changes=Changes.AUDITED)
     async def seek(self, request: pb.SeekSubscriptionRequest, _context: Context) -> pb.SeekSubscriptionResponse:
