@@ -64,9 +64,9 @@ async def measured(client: Client, pid: int, topic: str, wanted: Counter, publis
 
 async def measure(address: str, pid: int, readers: int, scale: float) -> None:
     workloads = {
-        "one at a time": (2_000, partial(publish_singly, in_flight=1)),
+        "one at a time": (1_000, partial(publish_singly, in_flight=1)),
         "100 in flight": (30_000, partial(publish_singly, in_flight=100)),
-        "batches of 10": (20_000, partial(publish_batches, size=10)),
+        "batches of 10": (10_000, partial(publish_batches, size=10)),
         "batches of 1,000": (100_000, partial(publish_batches, size=1_000)),
     }
     print(f"{'CPU seconds':<26}{'messages':>10}{'no reader':>12}{'one reader':>12}{'by key':>12}{'ratio':>8}")

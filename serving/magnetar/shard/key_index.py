@@ -11,8 +11,6 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from itertools import accumulate, takewhile
 
-from google.protobuf.message import DecodeError
-
 from magnetar.managed_log.segments.span import SLICE_BYTES_MAX, SLICE_ROWS_MAX, Span
 from magnetar.shard.dispatch.dispatcher import Deliver
 from magnetar.shard.dispatch.loaded import LoadedBatch, Slice
@@ -26,8 +24,8 @@ from magnetar.wire.batch import (
     only_subscription,
     parse_header,
 )
-from magnetar.wire.pulsar import commands_pb2
-from magnetar.wire.pulsar.extension import ENCRYPTED_PROPERTY, decode_details
+from magnetar.wire.pulsar.encryption import is_encrypted_batch
+from magnetar.wire.pulsar.extension import ENCRYPTED_PROPERTY
 
 STEP_MESSAGES = 5_000
 """Other tasks run after this many messages have been indexed."""
@@ -134,8 +132,8 @@ def _keys_of(data: bytes | memoryview, count: int, present: bytes) -> Sequence[b
     """Returns the key of each message, with None for one that compaction has removed. Raises MalformedBatch."""
     if count == 1 and not present and (single := decode_single(bytes(data))) is not None:
         _, key, properties, _, extensions = single
-        if extensions and PULSAR in extensions and _ENCRYPTED in properties:
-            _check_one_message(extensions[PULSAR])
+        if PULSAR in extensions and _ENCRYPTED in properties and is_encrypted_batch(extensions[PULSAR]):
+            raise MalformedBatch("a Pulsar producer has encrypted several messages together, with their keys")
         return (key,)
     body = BatchBody(data, parse_header(data, check=False), True)  # It may be a chunk.
     if len(body) != count:
@@ -144,13 +142,3 @@ def _keys_of(data: bytes | memoryview, count: int, present: bytes) -> Sequence[b
     if present and keys:
         return [key if is_kept else None for key, is_kept in zip(keys, selection.to_mask(present, count), strict=True)]
     return keys
-
-
-def _check_one_message(details: bytes) -> None:
-    """Raises MalformedBatch for an encrypted batch, which is stored as one message with the key of its first."""
-    try:
-        envelope = commands_pb2.Envelope.FromString(decode_details(details, 1).envelope)
-    except DecodeError:
-        raise MalformedBatch("the details of a Pulsar message are damaged") from None
-    if envelope.encryption_keys and envelope.batch_size > 1:
-        raise MalformedBatch("a Pulsar producer has encrypted several messages together, with their keys")
