@@ -9,7 +9,8 @@ import re
 from collections.abc import Collection
 
 from magnetar.client.errors import InvalidArgument
-from magnetar.pipelines._model.plan import query_text, row_by_row, syntax_tree, tables_in
+from magnetar.pipelines._model.plan import query_text, syntax_tree, tables_in
+from magnetar.pipelines._model.sql.row_by_row import row_by_row
 from magnetar.pipelines._model.sql.syntax import nodes
 from magnetar.pipelines._model.sql.tumble import without_tumble
 

@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any, TypeAlias
 
 from magnetar.pipelines._model.plan import syntax_tree
+from magnetar.pipelines._model.sql.syntax import nodes
 
 FieldPath: TypeAlias = tuple[str, ...]
 """The lowercase parts of a reference such as `orders.buyer.age`. It is empty for a computed value."""
@@ -40,25 +41,18 @@ def _selected(node: Any) -> Iterator[tuple[str, dict[str, Any]]]:
 
 def reads_whole_rows(query: str) -> bool:
     """Returns whether a query may read columns without naming them: with `*`, or with a table's name as a value."""
-    return reads_rows_as_values(query) or any(one.get("class") == "STAR" for one in _nodes(syntax_tree(query)))
+    return reads_rows_as_values(query) or any(one.get("class") == "STAR" for one in nodes(syntax_tree(query)))
 
 
 def reads_by_position(query: str) -> bool:
     """Returns whether a query may refer to columns as `#2`, or renames them by position, as in `orders AS o(a, b)`."""
-    nodes = _nodes(syntax_tree(query))
-    return any(one.get("class") == "POSITIONAL_REFERENCE" or one.get("column_name_alias") for one in nodes)
+    found = nodes(syntax_tree(query))
+    return any(one.get("class") == "POSITIONAL_REFERENCE" or one.get("column_name_alias") for one in found)
 
 
 def reads_rows_as_values(query: str) -> bool:
     """Returns whether a query may use a table's name as a value."""
-    nodes = list(_nodes(syntax_tree(query)))
-    tables = {(one["alias"] or one["table_name"]).lower() for one in nodes if one.get("type") == "BASE_TABLE"}
-    names = {one["column_names"][-1].lower() for one in nodes if one.get("class") == "COLUMN_REF"}
+    found = list(nodes(syntax_tree(query)))
+    tables = {(one["alias"] or one["table_name"]).lower() for one in found if one.get("type") == "BASE_TABLE"}
+    names = {one["column_names"][-1].lower() for one in found if one.get("class") == "COLUMN_REF"}
     return bool(tables & names)
-
-
-def _nodes(node: Any) -> Iterator[dict[str, Any]]:
-    if isinstance(node, dict):
-        yield node
-    for one in node.values() if isinstance(node, dict) else node if isinstance(node, list) else ():
-        yield from _nodes(one)

@@ -18,11 +18,11 @@ from magnetar.client.errors import InvalidArgument
 from magnetar.pipelines._model.columns import INDEX, OWN, TIME
 from magnetar.pipelines._model.deletions import named_values, renamed_key
 from magnetar.pipelines._model.functions import StepFailed, StepResult, step_result, with_properties
-from magnetar.pipelines._model.plan import row_by_row
 from magnetar.pipelines._model.result_origins import renamed_columns
 from magnetar.pipelines._model.row_group import RowGroup
 from magnetar.pipelines._model.sql.message_columns import MESSAGE_TYPES
 from magnetar.pipelines._model.sql.python_functions import function_failure
+from magnetar.pipelines._model.sql.row_by_row import row_by_row
 from magnetar.pipelines._model.sql.tumble import EXAMPLE
 from magnetar.pipelines._model.steps import SqlStep
 from magnetar.pipelines._model.value_types import JSON

@@ -7,12 +7,14 @@ not depend on the order of rows.
 Pure: this module does no I/O.
 """
 
-import json
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 import duckdb
+
+from magnetar.pipelines._model.plan import query_text, syntax_tree
+from magnetar.pipelines._model.sql.syntax import fingerprint, is_window, nodes
 
 UNORDERED = re.compile(
     r"count|count_star|count_if|countif|sum|fsum|kahan_sum|sum_no_overflow|product|min|max|arg_?min|arg_?max|min_by|max_by"
@@ -34,23 +36,14 @@ def read_order(query: str, connection: duckdb.DuckDBPyConnection) -> tuple[str, 
 
     The ordering is None if the query must run separately for each window.
     """
-    [[text]] = connection.execute("SELECT json_serialize_sql(?)", [query]).fetchall()
-    [[plain]] = connection.execute("SELECT json_deserialize_sql(?)", [text]).fetchall()
-    node: dict[str, Any] = json.loads(text)["statements"][0]["node"]
+    plain = query_text(node := syntax_tree(query))
     aggregates = connection.execute("SELECT function_name FROM duckdb_functions() WHERE function_type = 'aggregate'")
     names = {name for (name,) in aggregates.fetchall()}
-    used = [one for one in _functions(node) if one["class"] == "WINDOW" or one["function_name"] in names]
+    used = [one for one in nodes(node) if is_window(one) or one.get("function_name") in names]
     orders = _orders(node)
     if not used and not orders and not node.get("group_expressions"):
         return plain, None  # The results are the rows in arrival order.
     return plain, None if any(map(_needs_order, used)) else orders
-
-
-def _functions(node: Any) -> Iterator[Mapping[str, Any]]:
-    if isinstance(node, dict) and node.get("class") in ("FUNCTION", "WINDOW"):
-        yield node
-    for one in node.values() if isinstance(node, dict) else node if isinstance(node, list) else ():
-        yield from _functions(one)
 
 
 def _needs_order(function: Mapping[str, Any]) -> bool:
@@ -63,7 +56,7 @@ def _orders(node: Mapping[str, Any]) -> list[ColumnOrder] | None:
     """Returns the ORDER BY terms, or None if the query orders by an expression that it does not output."""
     selected = node.get("select_list", ())  # A UNION has no select list.
     names = {
-        _place_free(one): one["alias"] or one["column_names"][-1]
+        fingerprint(one): one["alias"] or one["column_names"][-1]
         for one in selected
         if one["alias"] or one["class"] == "COLUMN_REF"
     }
@@ -76,7 +69,7 @@ def _orders(node: Mapping[str, Any]) -> list[ColumnOrder] | None:
         place = expression["literal"]["text"] if expression["class"] == "CONSTANT" else ""
         if place in map(str, range(1, len(selected) + 1)) and not any(one["class"] == "STAR" for one in selected):
             expression = selected[int(place) - 1]  # ORDER BY 1
-        name = names.get(_place_free(expression))
+        name = names.get(fingerprint(expression))
         if name is None and expression["class"] == "COLUMN_REF" and len(expression["column_names"]) == 1:
             [name] = expression["column_names"]
         if name is None:
@@ -89,11 +82,6 @@ def _is_all(expression: Mapping[str, Any]) -> bool:
     """Returns whether the expression is ORDER BY ALL or COLUMNS(*), which DuckDB treats alike."""
     changed = ("exclude_list", "qualified_exclude_list", "replace_list", "rename_list", "expr")
     return expression["class"] == "STAR" and not any(expression.get(one) for one in changed)
-
-
-def _place_free(expression: Mapping[str, Any]) -> str:
-    """Serializes an expression without its alias and location, so that equal expressions give equal text."""
-    return re.sub(r'"(alias|query_location\w*)": [^,}]*', "", json.dumps(expression))
 
 
 def _direction(order: Mapping[str, str]) -> str:

@@ -20,11 +20,11 @@ def hiding(query: str, hidden: Mapping[str, Collection[str]]) -> str:
     before = json.dumps(tree)
     for select, defined in list(_selects(tree, frozenset())):
         read = (one for one in leaves(select["from_table"]) if one["type"] == "BASE_TABLE")
-        aliases = ((one["table_name"].lower(), (one["alias"] or one["table_name"]).lower()) for one in read)
-        tables = [one for one in aliases if one[0] not in defined]
-        for star in _stars(select["select_list"]):
+        tables = [(one["table_name"].lower(), (one["alias"] or one["table_name"]).lower()) for one in read]
+        stars = (one for one in nodes(select["select_list"], subqueries=False) if one.get("class") == "STAR")
+        for star in [one for one in stars if one["expr"] is None]:
             wanted = star["relation_name"].lower()
-            named = [name for name, alias in tables if wanted in ("", alias)]
+            named = [name for name, alias in tables if wanted in ("", alias) and name not in defined]
             columns = {column for name in named for column in hidden.get(name, ())}
             star["exclude_list"] += sorted(columns - {name.lower() for name in star["exclude_list"]})
     if any(node.get("ref_type") == "NATURAL" for node in nodes(tree)):
@@ -43,15 +43,3 @@ def _selects(node: Any, defined: frozenset[str]) -> Iterator[tuple[Node, frozens
         node = [one for field, one in node.items() if field != "cte_map"]
     for one in node if isinstance(node, list) else ():
         yield from _selects(one, defined)
-
-
-def _stars(node: Any) -> Iterator[Node]:
-    """Yields each `*` of a select list, but not those of its subqueries."""
-    if isinstance(node, dict) and node.get("class") == "STAR":
-        if node["expr"] is None:
-            yield node
-        else:
-            yield from _stars(node["expr"])
-    elif isinstance(node, list) or (isinstance(node, dict) and node.get("class") != "SUBQUERY"):
-        for one in node.values() if isinstance(node, dict) else node:
-            yield from _stars(one)

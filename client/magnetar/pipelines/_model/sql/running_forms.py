@@ -18,7 +18,8 @@ from typing import Any
 
 from magnetar.client.errors import InvalidArgument
 from magnetar.pipelines._model.columns import OWN
-from magnetar.pipelines._model.plan import WINDOW_REMEDY, NeedsRows, row_by_row, syntax_tree
+from magnetar.pipelines._model.plan import syntax_tree
+from magnetar.pipelines._model.sql.row_by_row import WINDOW_REMEDY, NeedsRows, row_by_row
 from magnetar.pipelines._model.sql.syntax import (
     Node,
     column_path,

@@ -25,7 +25,9 @@ import duckdb
 import pyarrow as pa
 
 from magnetar.pipelines._model.columns import INDEX, OWN
-from magnetar.pipelines._model.plan import query_text, row_by_row
+from magnetar.pipelines._model.plan import query_text
+from magnetar.pipelines._model.sql.names import resolved
+from magnetar.pipelines._model.sql.row_by_row import row_by_row
 from magnetar.pipelines._model.sql.running_forms import (
     RunningForms,
     has_windows,
@@ -61,7 +63,6 @@ from magnetar.pipelines._sql.running.aggregates import Aggregates
 from magnetar.pipelines._sql.running.grouping import Grouping
 from magnetar.pipelines._sql.running.join_order import equalities, has_single_row, with_ordered_joins
 from magnetar.pipelines._sql.running.joins import Join
-from magnetar.pipelines._sql.running.names import resolved
 from magnetar.pipelines._sql.running.neighbours import Neighbours, is_total, reach_of
 from magnetar.pipelines._sql.running.operators import KEY, Context, Feed, KeyedOperator, Operator, Source
 from magnetar.pipelines._sql.running.partitions import Partitions

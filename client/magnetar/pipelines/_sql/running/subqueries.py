@@ -20,6 +20,7 @@ import duckdb
 
 from magnetar.pipelines._model.columns import OWN
 from magnetar.pipelines._model.plan import query_text
+from magnetar.pipelines._model.sql.names import resolved_inside
 from magnetar.pipelines._model.sql.running_forms import (
     PARAMETERS,
     RunningForms,
@@ -50,7 +51,6 @@ from magnetar.pipelines._model.sql.syntax import (
     subquery,
 )
 from magnetar.pipelines._sql.running.joins import check_comparable
-from magnetar.pipelines._sql.running.names import resolved_inside
 from magnetar.pipelines._sql.running.operators import Context
 
 _ALIAS = f"{OWN}subquery"
