@@ -185,6 +185,29 @@ def database():
         ("SELECT percentile_cont(0.5) WITHIN GROUP (ORDER BY x) FROM (SELECT p AS x FROM t UNION SELECT 0)", 5.125),
         ("SELECT max(quantile_cont) FROM (SELECT quantile_cont(p, 0.5) OVER () AS quantile_cont FROM t)", 10.25),
         ("SELECT quantile_cont(x, 0.25) FROM (SELECT p AS x FROM t UNION ALL SELECT 0)", 2.5625),
+        ("SELECT list_avg([p, NULL, 0, 0]) FROM t", Decimal("3.416666666667")),
+        ("SELECT list_aggregate([p, 0, 0], 'MEAN') FROM t", Decimal("3.416666666667")),
+        ("SELECT [p, 0].list_median() FROM t", Decimal("5.125")),
+        ("SELECT list_avg([n, 0]) + weighted_avg(d - d, p) FROM t GROUP BY n", 1.5),
+        (
+            "SELECT wavg(x, w) FROM (SELECT p AS x, r AS w FROM t UNION VALUES (0, 1), (NULL, 5))",
+            Decimal("5.424199623352"),
+        ),
+        ("SELECT weighted_avg(n, p) FROM t", Decimal(3)),
+        ("SELECT fdiv(-p, 0.1) + fmod(-p, 0.1) FROM t", Decimal("-102.95")),
+        ("SELECT mad(x) FROM (SELECT p AS x FROM t UNION ALL SELECT 0)", Decimal("5.125")),
+        ('SELECT "3_sum((p / 4))" FROM t PIVOT (sum(p / 4), count(*) FOR n IN (3))', Decimal("2.5625")),
+        (
+            'SELECT "3" FROM (SELECT n, p FROM t UNION ALL VALUES (3, 0), (3, 0)) PIVOT (avg(p) FOR n IN (3))',
+            Decimal("3.416666666667"),
+        ),
+        ('SELECT "3_avg(p)" + "3_r" FROM t PIVOT (avg(p), round(avg(r), 2) AS r FOR n IN (3))', Decimal("11.37")),
+        ('SELECT "3" FROM (PIVOT t ON n IN (3) USING sum(p / 4) GROUP BY text)', Decimal("2.5625")),
+        ("SELECT count(*) FROM t JOIN (SELECT text AS n FROM t) USING (n)", 0),
+        ("WITH u AS (SELECT text AS n, 1 AS m FROM t) SELECT m FROM t NATURAL LEFT JOIN u ORDER BY 1", None),
+        ("SELECT * FROM (SELECT text AS n FROM t) ANTI JOIN t USING (n) ORDER BY n", "3.4"),
+        ("SELECT n FROM t JOIN (VALUES ('3.0'), ('2.6')) u(n) USING (n) JOIN t v USING (n)", 3),
+        ("SELECT p FROM t JOIN (VALUES ('10.25'), ('10.254')) u(p) USING (p) ORDER BY n", Decimal("10.25")),
         ("SELECT COLUMNS('^n$') / 2 FROM t", 1.5),
         ("SELECT avg(COLUMNS('^p$')::DOUBLE) FROM t", 10.25),
         ("SELECT n / 2 + n / 1.5 + p / 1::DOUBLE FROM t", 13.75),
@@ -208,6 +231,22 @@ def test_a_quoted_number_that_was_never_rounded_is_no_reason_for_a_rebuild(datab
     assert exact_query(database, query, is_mirrored=False, widens=False) == query
 
 
+@pytest.mark.parametrize(
+    "query",
+    [
+        "SELECT count(*) FROM codes WHERE code = n",
+        "SELECT count(*) FROM codes a JOIN codes b ON a.n = b.code",
+        "SELECT count(*) FROM codes WHERE inside.n = 2",
+        "SELECT count(*) FROM codes AS c(n, code) WHERE n = 2",
+        "SELECT count(*) FROM (SELECT code AS n FROM codes) WHERE n = 2",
+        "SELECT count(*) FROM codes WHERE trim(code) = 2",
+    ],
+)
+def test_a_query_without_decimals_does_not_round_text_either(database, query):
+    database.execute("CREATE OR REPLACE TABLE codes AS SELECT '2.4' AS code, 2 AS n, {'n': '2.4'} AS inside")
+    assert database.sql(exact_query(database, query, is_mirrored=False)).fetchall() == [(0,)]
+
+
 def test_a_constant_is_a_decimal_in_a_query_of_a_mirrored_table(database):
     query = exact_query(database, "SELECT round(n * 335 / 1000.0, 2) FROM t", is_mirrored=True)
     assert database.sql(query).fetchall() == [(Decimal("1.01"),)]
@@ -222,9 +261,14 @@ def test_a_row_divides_by_its_own_type_and_a_join_does_not_round_text():
     pipeline.sql("SELECT a.code, count(*) AS n FROM u a JOIN u b ON a.code = b.number GROUP BY ALL", to="joined")
     pipeline.sql("SELECT id, avg(price) OVER (PARTITION BY 1 ORDER BY id) AS mean FROM t", to="means", key="id")
     pipeline.sql("SELECT id FROM t WHERE id >= '1.4'", to="later")
+    using = "FROM t JOIN (SELECT code AS id, number FROM u) c USING (id)"
+    pipeline.sql(f"SELECT * EXCLUDE (price, qty) {using}", to="using")
+    pipeline.sql(f"SELECT id, sum(number) AS number {using} GROUP BY id", to="running")
+    pipeline.sql(f"SELECT id, sum(number) AS number {using} GROUP BY id", to="windows", every="1 day")
     codes = [{"code": "2.4", "number": 2}, {"code": "2", "number": 7}]
     found = run(pipeline, {"t": [{"id": 1, "price": 1, "qty": 3}, {"id": 2, "price": 2, "qty": 0.5}], "u": codes})
     assert found["each"] == [{"each": 0.333333333333}, {"each": 4}]
     assert found["later"] == [{"id": 2}]
+    assert found["using"] == found["running"] == found["windows"] == [{"id": 2, "number": 7}]
     assert found["joined"] == [{"code": "2", "n": 1}]
     assert by_id(found["means"]) == {1: [1], 2: [Decimal("1.5")]}

@@ -21,6 +21,7 @@ from magnetar.pipelines._model.columns import INDEX, OWN
 from magnetar.pipelines._model.plan import query_text, syntax_tree, tables_in
 from magnetar.pipelines._model.sql.syntax import (
     Node,
+    called,
     column_path,
     expression,
     expression_text,
@@ -30,6 +31,7 @@ from magnetar.pipelines._model.sql.syntax import (
 )
 from magnetar.pipelines._model.value_types import DIGITS_MAX, quoted
 from magnetar.pipelines._sql.opaque_fields import serialized_plan
+from magnetar.pipelines._sql.plain_forms import written_out
 
 PLACES = 12
 """The decimal places of a quotient, unless an operand has more. A product of two quotients can still reach 10**14."""
@@ -39,6 +41,10 @@ _SHIFT_MAX = 22
 """The number of digits by which a dividend is shifted in one step. The rest of 38 digits is left for its whole part."""
 
 _DIVISIONS, _AVERAGES = ("/", "//", "divide"), ("avg", "mean")
+_WEIGHTED, _FLOORED = ("weighted_avg", "wavg"), ("fdiv", "fmod")
+_DIVIDING = (*_DIVISIONS, *_AVERAGES, *_WEIGHTED, *_FLOORED, "list_avg")
+_MEDIANS = {"median": 1, "list_median": 1, "mad": 2, "list_mad": 2}
+"""The places that these functions need. DuckDB truncates the mean of the two middle values to their own places."""
 _UNIFYING = ("%", "mod", "greatest", "least", "list_value", "ifnull", "OPERATOR_COALESCE", "ARRAY_CONSTRUCTOR")
 _EQUALITY = re.compile(r"COMPARE_((NOT_?)?(EQUAL|IN)|(NOT_)?DISTINCT_FROM)|nullif")
 _ORDERING = re.compile(r"COMPARE_((LESS|GREATER)THAN(OREQUALTO)?|BETWEEN)")
@@ -60,7 +66,7 @@ class _Type(NamedTuple):
         return self.kind in ("DECIMAL", "INTEGER")
 
 
-_UNKNOWN = _Type("")
+_UNKNOWN, _DECIMALS = _Type(""), "DECIMAL[]"
 
 
 def exact_query(connection: duckdb.DuckDBPyConnection, query: str, *, is_mirrored: bool, widens: bool = True) -> str:
@@ -80,15 +86,18 @@ def exact_query(connection: duckdb.DuckDBPyConnection, query: str, *, is_mirrore
             one["query"] = syntax_tree(exact_query(connection, query_text(one["query"]), is_mirrored=is_mirrored))
         return query_text(tree)
     try:
-        relations = {name: connection.sql(f"FROM {quoted(name)}") for name in tables_in(query)}
+        relations = {name: connection.sql(f"FROM {quoted(name)}") for name in tables_in(tree)}
     except duckdb.CatalogException:
         return query
     tables = {name: dict(zip(one.columns, map(str, one.types), strict=True)) for name, one in relations.items()}
     counts_constants = is_mirrored or not tables
+    if plain := written_out(connection, tree):
+        tree = syntax_tree(query := plain)
     has_decimals = counts_constants or bool(re.search(r"(?i)DECIMAL|NUMERIC|\bDEC\b|read_\w+\(", f"{query} {tables}"))
     rewriter = _Rewriter(tree, has_decimals=has_decimals, widens=widens)
     divides_columns = has_decimals and any(map(_divides_columns, nodes(tree)))
-    if not divides_columns and not any(map(rewriter.operands, nodes(tree))):
+    groups = [[parent[field] for parent, field in group] for one in nodes(tree) for group in rewriter.operands(one)]
+    if not divides_columns and (not groups or (not has_decimals and _are_alike(groups, tree, tables))):
         return query
     with connection.cursor() as cursor:
         try:
@@ -111,8 +120,24 @@ def create_views(cursor: duckdb.DuckDBPyConnection, tables: Mapping[str, Mapping
         cursor.execute(f"CREATE TEMP VIEW {quoted(name)} AS SELECT {nulls}")
 
 
+def _are_alike(groups: Sequence[Sequence[Node]], tree: Node, tables: Mapping[str, Mapping[str, str]]) -> bool:
+    """Returns whether the names alone show that no text is compared with a number, which saves planning the query."""
+    parts = [one for one in nodes(tree) if "sample" in one or "modifiers" in one][1:]  # Tables and nested queries.
+    if any(one["type"] not in ("BASE_TABLE", "JOIN") or one.get("column_name_alias") for one in parts):
+        return False
+    aliases = {one["alias"].lower() for one in tree["select_list"]}
+    typed = [(name.lower(), type) for types in tables.values() for name, type in types.items()]
+
+    def kinds(operand: Node) -> set[str]:
+        *owner, name = column_path(operand) or [""]
+        found = {type for own, type in typed if own == name and name not in aliases and not dict(typed).keys() & owner}
+        return {"BIGINT"} if _constant_type(operand).is_exact else found or {"VARCHAR", "unknown"}
+
+    return all(len({kind == "VARCHAR" for one in group for kind in kinds(one)}) == 1 for group in groups)
+
+
 def _divides_columns(node: Node) -> bool:
-    return _name(node) in (*_DIVISIONS, *_AVERAGES) and _has_columns(node)
+    return _name(node) in _DIVIDING and _has_columns(node)
 
 
 def _check_columns(cursor: duckdb.DuckDBPyConnection, tree: Node) -> None:
@@ -120,7 +145,7 @@ def _check_columns(cursor: duckdb.DuckDBPyConnection, tree: Node) -> None:
     for node in list(filter(_divides_columns, nodes(tree))):
         for one in (one for one in node["arguments"] if one["expression"]["class"] != "CONSTANT"):
             _replace((one, "expression"), f"struct_extract(struct_pack({OWN}0 := a, p := $1::INT), '{OWN}0')")
-    if any(type.kind == "DECIMAL" for _, type in _marked_types(serialized_plan(cursor, tree))):
+    if any("DECIMAL" in type.kind for _, type in _marked_types(serialized_plan(cursor, tree))):
         raise InvalidArgument(
             "COLUMNS() would divide or average decimals as floats: name each column, or cast the operands to DOUBLE"
         )
@@ -159,7 +184,7 @@ class _Rewriter:
             before, self._types = self._types, dict(_marked_types(plan))
             if before == self._types or not self._has_decimals:
                 return
-        if self._has_decimals and any(_name(one) in (*_DIVISIONS, *_AVERAGES) for one in nodes(self._tree)):
+        if self._has_decimals and any(_name(one) in _DIVIDING for one in nodes(self._tree)):
             cause = plan.get("error_message", "the divisions are nested too deeply").partition("\n")[0]
             raise InvalidArgument(
                 f"cannot keep the query's divisions and averages exact: compute them in a subquery, or cast their "
@@ -183,7 +208,9 @@ class _Rewriter:
         elif name == "quantile_cont":
             ordered = node.get("order_bys", {}).get("orders")
             groups = [[(ordered[0], "expression")] if ordered else given[:1]]
-        elif name in (*_DIVISIONS, *_AVERAGES, *_UNIFYING, "median") or (name == "*" and self._widens):
+        elif name in ("list_avg", *_MEDIANS):
+            groups = [given[:1]]
+        elif name in (*_DIVIDING, *_UNIFYING) or (name == "*" and self._widens):
             groups = [given]
         elif name == "CASE_EXPR":
             groups = [[*((one, "then_expr") for one in node["case_checks"]), (node, "else_expr")]]
@@ -203,7 +230,8 @@ class _Rewriter:
             return named(expression("1"), tree["alias"])
         scope = id(tree) if "modifiers" in tree else scope
         node = {field: self._built(value, scope, marks) for field, value in tree.items()}
-        for item, before in zip(node.get("select_list", ()), tree.get("select_list", ()), strict=True):
+        listed = "aggregates" if len(tree.get("aggregates", ())) > 1 else "select_list"  # Both name result columns.
+        for item, before in zip(node.get(listed, ()), tree.get(listed, ()), strict=True):
             if item != before:
                 item["alias"] = _column_name(before)
         for originals, slots in zip(self.operands(tree), self.operands(node), strict=False):
@@ -215,7 +243,7 @@ class _Rewriter:
             for (parent, field), original, name in zip(slots, operands, names, strict=True):
                 if is_marked and original["class"] != "CONSTANT":  # The parameter keeps `1 + 1` from being folded.
                     _replace((parent, field), f"struct_extract(struct_pack({name} := a, p := $1::INT), '{name}')")
-            is_decimal = self._floats is None or any(self._floats.get(one, _UNKNOWN).kind == "DECIMAL" for one in names)
+            is_decimal = self._floats is None or any("DECIMAL" in self._floats.get(x, _UNKNOWN).kind for x in names)
             if found := _rewritten(node, slots, types, may_divide=is_decimal, widens=self._widens):
                 return named(found, tree["alias"])
             for (parent, field), original in zip(slots, operands, strict=True):
@@ -239,22 +267,20 @@ def _rewritten(
     """Returns the replacement of an expression, or casts its operands in place."""
     name, operands = _name(node), [parent[field] for parent, field in slots]
     is_decimal = all(one.is_exact for one in types) and any(one.kind == "DECIMAL" for one in types)
+    is_decimal |= name in ("list_avg", *_MEDIANS) and types[0].kind == _DECIMALS
     if name == "OPERATOR_CAST":
         return _as_decimal(node, types[0], widens=widens)
     if name == "quantile_cont":  # DuckDB would truncate the result to the operand's places. PostgreSQL gives a float.
         if is_decimal:
             _replace(slots[0], "a::DOUBLE")
         return None
-    if name in _DIVISIONS:
-        return _quotient(*operands, *(one.places for one in types)) if is_decimal and may_divide else None
-    if name in (*_AVERAGES, "median"):
-        if not (is_decimal and may_divide):
-            return None
-        if name == "median":  # DuckDB truncates the mean of the two middle values to their places.
-            _replace(slots[0], f"a::DECIMAL({DIGITS_MAX}, {types[0].places + 1})")
-            return None
-        total, count = ({**node, "function_name": one, "qualified_name": {"path": [one]}} for one in ("sum", "count"))
-        return _quotient(named(total, ""), named(count, ""), types[0].places, 0)
+    if name in _DIVIDING:
+        return _divided(node, operands, [one.places for one in types]) if is_decimal and may_divide else None
+    if name in _MEDIANS:
+        if is_decimal and may_divide:
+            places = types[0].places + _MEDIANS[name]
+            _replace(slots[0], f"a::DECIMAL({DIGITS_MAX}, {places}){'[]' * name.startswith('list')}")
+        return None
     if name == "*":
         if is_decimal and max(one.digits for one in types) <= _SHORT_DIGITS < sum(one.digits for one in types):
             _replace(slots[0], f"a::DECIMAL({DIGITS_MAX}, {types[0].places})")
@@ -273,6 +299,27 @@ def _rewritten(
         elif rounds and type.kind == "DECIMAL" and type.places < places and "DOUBLE" not in (one.kind for one in types):
             _replace(slot, f"a::DECIMAL({DIGITS_MAX}, {places})")
     return None
+
+
+def _divided(node: Node, operands: Sequence[Node], places: Sequence[int]) -> Node:
+    """Returns the exact form of a function in `_DIVIDING`."""
+    name, parts = _name(node), dict(zip("ab", operands, strict=False))
+    a, b = (f"{one}::DECIMAL({DIGITS_MAX}, {max(places)})" for one in "ab")
+
+    def call(function: str, argument: str) -> Node:
+        return {**called(node, function), "arguments": [{"name": "", "expression": expression(argument, **parts)}]}
+
+    if name in _WEIGHTED:
+        total = call("sum", f"a::DECIMAL({DIGITS_MAX}, {places[0]}) * b")
+        return _quotient(total, call("sum", "CASE WHEN a IS NOT NULL THEN b END"), sum(places), places[1])
+    if name in _FLOORED:
+        rest = expression(f"({a} % {b} + {b}) % {b}", **parts)
+        whole = _quotient(expression(f"{a} - r", **parts, r=rest), operands[1], max(places), places[1])
+        return rest if name == "fmod" else whole
+    if name in _DIVISIONS:
+        return _quotient(*operands, *places)
+    prefix = "list_" * (name == "list_avg")
+    return _quotient(call(f"{prefix}sum", "a"), call(f"{prefix}count", "a"), places[0], 0)
 
 
 def _quotient(dividend: Node, divisor: Node, dividend_places: int, divisor_places: int) -> Node:
@@ -308,7 +355,11 @@ def _replace(slot: _Slot, template: str) -> None:
 
 
 def _name(node: Node) -> str:
-    return str(node.get("function_name") or node.get("type"))
+    name = str(node.get("function_name") or node.get("type"))
+    if re.fullmatch("(list|array)_aggr(egate)?|aggregate", name) and len(node["arguments"]) == 2:
+        inner = node["arguments"][1]["expression"].get("literal", {}).get("text", "").lower()
+        return f"list_{inner.replace('mean', 'avg')}" if inner in (*_AVERAGES, *_MEDIANS) else name
+    return name
 
 
 def _column_name(item: Node) -> str:
@@ -368,6 +419,8 @@ def _marked_types(plan: Node) -> Iterator[tuple[str, _Type]]:
     for one in nodes(plan):
         if isinstance(mark := one.get("first"), str) and mark.startswith(OWN) and "id" in (type := one["second"]):
             details = type.get("type_info") or {}
+            if type["id"] in ("LIST", "ARRAY") and details["child_type"]["id"] == "DECIMAL":
+                details = {**details["child_type"]["type_info"], "alias": _DECIMALS}
             if re.fullmatch(r"\w*INT(EGER)?", type["id"]):
                 yield mark, _Type("INTEGER", 19 if "BIG" in type["id"] else DIGITS_MAX if "HUGE" in type["id"] else 10)
             else:

@@ -122,6 +122,11 @@ def arguments(call: Node) -> list[Node]:
     return [one["expression"] for one in call["arguments"]]
 
 
+def called(call: Node, function: str) -> Node:
+    """Returns a call of another function with the same arguments, DISTINCT, FILTER and OVER."""
+    return {**call, "alias": "", "function_name": function, "qualified_name": {"path": [function]}}
+
+
 def integer(node: Node) -> int | None:
     """Returns the value of an integer constant, or None for any other expression."""
     is_integer = node["class"] == "CONSTANT" and node["literal"]["kind"] == "INTEGER"
