@@ -37,8 +37,8 @@ def stream(
     The columns come from the topic's schema and first rows. The columns `_key`, `_time`, `_shard` and `_offset` hold
     the metadata of the message. If a row does not fit the columns or has a new field, its text is put in `_payload`.
 
-    If the topic has a schema or `columns` is given, Spark's executors convert the messages with this package, and the
-    column `_deleted` marks deletions.
+    If the topic has a schema or recorded types, or `columns` is given, Spark's executors convert the messages with this
+    package, and the column `_deleted` marks deletions.
 
     Args:
         spark: The Spark session.
@@ -72,7 +72,7 @@ def stream(
         F.col("partition").alias(SHARD),
         F.col("offset").alias(OFFSET),
     )
-    if found.schemas or columns is not None:
+    if not found.is_plain or columns is not None:
         convert = SparkRows(found)
         own = f"{KEY} STRING, {TIME} TIMESTAMP, {SHARD} INT, {OFFSET} BIGINT"
         return messages.select("value", *metadata).mapInArrow(convert, ", ".join([*SPARK.columns(convert.types), own]))

@@ -22,11 +22,11 @@ ROWS = [{"city": "Rome", "temperature": 21, "rain": 3}, {"city": "Oslo", "temper
 
 @pytest.fixture
 def groups(tmp_path):
-    def read(*texts, count=None, **options):
+    def read(*texts, count=None, types=None, **options):
         for at, text in enumerate(texts):
             (tmp_path / f"{at}.csv").write_text(text)
         files = [str(tmp_path / f"{at}.csv") for at in range(len(texts))]
-        return read_files(files, Reading(Format.csv, sent_as=SentAs.json, **options), count, False)
+        return read_files(files, Reading(Format.csv, sent_as=SentAs.json, **options), count, False, types=types)
 
     return read
 
@@ -52,6 +52,9 @@ def table(values, separator=","):
         (HEADER + DATA + ",,\nSource: us,,\nMay 2025,,\n", "line 5 looks like a note", {"doubtful": Doubtful.skip}),
         (HEADER + ",°C,mm\n" + DATA, "line 2 looks like a row of names or units", {"doubtful": Doubtful.skip}),
         (HEADER + "unit,[deg],m2\n" + DATA, "line 2 .* units", {"doubtful": Doubtful.skip}),
+        (HEADER + DATA + "Bern,9", "line 4 looks like a row that is cut off", {"doubtful": Doubtful.skip}),
+        (HEADER + DATA + "Bern,9,", "line 4 looks like a row that is cut off", {"doubtful": Doubtful.skip}),
+        (HEADER + '"Bern",9\n' + DATA, "line 2 .* cut off, because it lacks columns", {"doubtful": Doubtful.skip}),
         ("Report,May 2025,draft\n" + HEADER + DATA, "line 2 .*--header 2", {"header_line": 2}),
         ("Report,May,2025\n\n" + HEADER + DATA, "line 3 .*--header 3", {"header_line": 3}),
     ],
@@ -71,6 +74,12 @@ async def test_a_doubtful_row_is_refused_until_an_option_settles_it(groups, text
         (HEADER + DATA + ",25,8\n", {"doubtful": Doubtful.send}),
         (HEADER + DATA + "Bern\n", {"doubtful": Doubtful.send}),
         ("Ann,ann@example.org\n" + "Bob,bob@example.org\n" * 3, {"header_line": 1}),
+        ("Ann,Mexico City\nBob,Rome\nCy,Oslo\nDi,Rome\n", {"header_line": 1}),
+        ("A17,open,NA\nB2,closed,1\nC3,open,2\nD4,open,3\n", {"header_line": 1}),
+        ("Staff list,Spring\nName,City\nAnn,Rome\nBob,Oslo\n", {"header_line": 1}),
+        ("Title,Staff\nname,city\nAnn,Rome\nBob,Oslo\n", {"header_line": 1}),
+        ("Customers\nname\nAnn\nBob\n", {"header_line": 1}),
+        (HEADER + DATA + "Bern,9\n", {"doubtful": Doubtful.send}),
         ("Staff,May\n\nname,city\nAnn,Rome\nBob,Oslo\n", {"header_line": 1}),
     ],
 )
@@ -87,6 +96,14 @@ async def test_a_doubtful_row_may_be_what_its_place_says(groups, text, options):
         HEADER + DATA + "Bern,,\n,1,2\n,3,4\n",
         HEADER + "Bern,-,NA\n" + DATA,
         "a,b\nm,s\nl,m\n",
+        HEADER + DATA + "Bern,9,\n",
+        HEADER + "Graz,1,\n" + DATA + "Bern,9,",
+        "city,temperature,rain,\n" + DATA,
+        "FirstName,Pet\nAnn,Dog\n",
+        "animal,sound\nDog,Bark\nCat,Meow\n",
+        "Tier,Geboren\nHund,2020-05-01\n",
+        "ANIMAL,SOUND\ndog,bark\n",
+        "field,description\nname,Name\ncity,Town\nzip,Postcode\n",
         "name,zip\nAnn,SW1A\nBob,10115\n",
         "name,city\n\nAnn,Rome\n\nBob,Oslo\n",
     ],
@@ -138,6 +155,33 @@ async def test_a_doubtful_column_is_refused_until_an_option_settles_it(
     assert [row["x"] for row in await rows_of(groups(text, are_numbers={"x": False}))] == values.split("|")
     if mark:
         assert (await rows_of(groups(text, decimal_mark=mark)))[-1]["x"] == wanted
+
+
+@pytest.mark.parametrize(
+    ("values", "former", "wanted"),
+    [
+        ("1|1,200.50|0.1", None, "DECIMAL(22,2)"),
+        ("1|2", None, None),
+        ("1|2", "DECIMAL(22,2)", "DECIMAL(22,2)"),
+        ("0.5|1e-05", "DECIMAL(22,2)", "DECIMAL(25,5)"),
+        ("0.5", "DECIMAL(23,3)", "DECIMAL(23,3)"),
+        ("0.5|10.357019999999999", None, "DOUBLE"),
+        ("1.000000000000000056e-01", None, "DOUBLE"),
+        ("1e-300|2.5", None, "DOUBLE"),
+        ("10.357019999999999", "DECIMAL(22,2)", "DECIMAL(35,15)"),
+        ("0.5", "DOUBLE", "DOUBLE"),
+        ("7|0.10000000000000000001", "DOUBLE", "DECIMAL(38,20)"),
+    ],
+)
+async def test_a_column_gets_a_type_that_rounds_none_of_its_values(groups, values, former, wanted):
+    types = {"x": former}
+    await rows_of(groups(table(values), types=types))
+    assert types == {"n": None, "x": wanted}
+
+
+async def test_numbers_that_no_type_holds_are_refused(groups):
+    with pytest.raises(InputFailed, match=r"more than 38 digits.*--text 'x'"):
+        await anext(groups(table("1e+30|0.10000000000000000001"), types={}))
 
 
 async def test_all_files_are_checked_first_and_share_their_types(groups):

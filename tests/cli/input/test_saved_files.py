@@ -335,7 +335,7 @@ def test_a_joined_file_with_other_columns_is_refused(header, options):
     data = f"{TABLE}{header}\n".encode()
     with pytest.raises(MalformedInput, match="line 5 looks like a header with other columns than line 1"):
         read(data, **options)
-    assert len(read(data, header_line=1, **options)[0]) == 4
+    assert len(read(data, header_line=1, doubtful=Doubtful.send, **options)[0]) == 4
     with pytest.raises(MalformedInput, match="line 5 looks like the header of another file"):
         read(data)
 

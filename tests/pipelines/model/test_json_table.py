@@ -66,6 +66,16 @@ def test_one_doubtful_payload_among_many_changes_nothing_for_the_others():
         check_equal([PLAIN] * (ROWS_MIN + 1) + [doubtful] + [PLAIN] * ROWS_MIN)
 
 
+@pytest.mark.parametrize("type", ["DECIMAL(22,2)", "DECIMAL(4,1)", "DECIMAL(38,18)", "DECIMAL(38,37)", "DECIMAL(38,0)"])
+def test_decimals_are_read_at_once_only_with_all_their_digits(type):
+    types, numbers = {"t": "TIMESTAMP", "p": type}, ["0", "-0.0", "1.000", "null"]
+    assert columns_of(types, [b'{"p":%s}' % one.encode() for one in numbers], {}) or "37" in type
+    numbers += ["0.1", "-9.50", "0.125", "999.9", "1000", "0.0000001", "0.00000000000001", "999999999999999", "1e-50"]
+    numbers += ["9007199254740993", "0.10000000000000000001", "0.30000000000000004", "1E2", '"1.5"', '"007"', "true"]
+    for one in numbers:
+        check_equal([b'{"p": %s}' % one.encode()], types)
+
+
 def test_several_doubtful_payloads_do_not_make_up_for_each_other():
     """Each pair has as many objects as lines."""
     for pair in (

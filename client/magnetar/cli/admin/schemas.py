@@ -313,10 +313,7 @@ def ddl(
     async def body(client: Client) -> str:
         described = await describe_topic(client, topic, declared)
         checks = None if unknown_fields is None else unknown_fields is UnknownFieldsOption.fail
-        statements = flink_table(described, time, kafka, registry, by_key=table, checks_fields=checks)
-        if checks is None and not described.schemas:
-            note("the table ignores fields that later messages add: choose --unknown-fields fail or ignore")
-        return statements
+        return flink_table(described, time, kafka, registry, by_key=table, checks_fields=checks)
 
     found = run_with_client(server, timeout, body)
     if output is Output.json:

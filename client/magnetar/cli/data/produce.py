@@ -14,7 +14,14 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from magnetar.cli.data.topic_schema import check_schema_is_used, encoded, number_fields, schema_encoder
+from magnetar.cli.data.topic_schema import (
+    check_schema_is_used,
+    encoded,
+    number_fields,
+    record_types,
+    recorded_types,
+    schema_encoder,
+)
 from magnetar.cli.framework.command import (
     DEFAULT_SERVER,
     DEFAULT_TIMEOUT_S,
@@ -34,7 +41,7 @@ from magnetar.cli.framework.position import parse_time
 from magnetar.cli.framework.quantities import parse_period
 from magnetar.cli.input.doubts import Doubtful
 from magnetar.cli.input.rows import Format, Group, Reading, SentAs
-from magnetar.cli.input.source import InputFailed, format_of, read_files
+from magnetar.cli.input.source import InputFailed, Types, format_of, read_files
 from magnetar.rpc.message_sizes import DEFAULT_MESSAGE_BYTES
 
 if TYPE_CHECKING:
@@ -138,12 +145,12 @@ def produce(
     reading = Reading(found, key_column, sent_as, _codec(encoding), _separator(delimiter), header, doubtful, decimal)
     reading = replace(reading, are_numbers=dict.fromkeys(text or (), False))
     _check_usage(files, message, key, reading, schema)
-    stored = _Stored()
+    stored, types = _Stored(), None if schema else dict[str, str | None]()
 
     async def messages(client: Client | None = None, limit: int = DEFAULT_MESSAGE_BYTES) -> AsyncIterator[Group]:
         encode = await schema_encoder(client, topic) if schema and client is not None else None
         own = replace(reading, message_bytes_max=limit)
-        groups = _texts(message, key) if message else _read(client, topic, files, own, count, progress, encode)
+        groups = _texts(message, key) if message else _read(client, topic, files, own, count, progress, encode, types)
         return groups if encode is None else encoded(groups, encode)
 
     async def send(client: Client) -> None:
@@ -154,6 +161,8 @@ def produce(
             if not schema:
                 await check_schema_is_used(client, topic, first[0][0])
             async with producer:
+                if types:
+                    await record_types(client, topic, types)
                 await _send(producer, first, groups, stored.add, due, idempotency_key, properties)
 
     async def check(client: Client | None = None) -> None:
@@ -179,12 +188,15 @@ async def _read(
     count: int | None,
     progress: bool,
     encode: Callable[[bytes], bytes] | None,
+    types: Types | None,
 ) -> AsyncIterator[Group]:
     """Yields the messages of the files. CSV columns get the types that the topic has for them."""
     if client is not None and reading.sent_as is SentAs.json:
         known = await number_fields(client, topic, from_schema=encode is not None)
         reading = replace(reading, are_numbers={**known, **reading.are_numbers})
-    async for group in read_files(files, reading, count, progress, encode):
+        if types is not None:
+            types |= await recorded_types(client, topic, known)
+    async for group in read_files(files, reading, count, progress, encode, types):
         yield group
 
 

@@ -1,12 +1,12 @@
 """Applies a topic's schema to the messages of `magnetar produce`, or refuses messages that lack it.
 
-It also finds the types that a topic has for the columns of a CSV file.
+It also finds and records the types that a topic has for the columns of a CSV file.
 """
 
 import asyncio
 import json
 import re
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
@@ -14,7 +14,7 @@ from magnetar.cli.framework.command import CommandFailed
 from magnetar.cli.input.errors import MalformedInput
 from magnetar.cli.input.numbers import NO_VALUE
 from magnetar.cli.input.rows import Group
-from magnetar.cli.input.source import InputFailed
+from magnetar.cli.input.source import InputFailed, Types
 
 if TYPE_CHECKING:
     from magnetar.client import Client, Schema
@@ -47,6 +47,31 @@ async def number_fields(client: Client, topic: str, *, from_schema: bool) -> dic
                 if not (left := left - 1):
                     break
     return found
+
+
+async def recorded_types(client: Client, topic: str, fields: Collection[str]) -> Types:
+    """Returns the recorded types. A float type counts only for these fields, since the topic may have been replaced."""
+    from magnetar.client._tooling.annotations import annotations_of
+    from magnetar.client._tooling.values import full_topic
+
+    types = (await annotations_of(client, full_topic(topic))).types
+    return {name: None if type == "DOUBLE" and name not in fields else type for name, type in types.items()}
+
+
+async def record_types(client: Client, topic: str, types: Types) -> None:
+    """Tells queries that the topic's fractions are decimals. Raises CommandFailed if they would read them as floats."""
+    from magnetar.client import InvalidArgument, NotAuthorized, OperationRefused, QuotaExceeded, SchemaMismatch
+    from magnetar.client._tooling.annotations import annotate
+    from magnetar.client._tooling.values import full_topic
+
+    try:
+        await annotate(client, full_topic(topic), types, has_decimals=True)
+    except (InvalidArgument, NotAuthorized, OperationRefused, QuotaExceeded, SchemaMismatch) as error:
+        if name := next((name for name, type in types.items() if type and type.startswith("DECIMAL")), None):
+            raise CommandFailed(
+                f"cannot record that column {name!r} has decimals, so queries would round them: remove the cause, or "
+                f"send the column as text with --text {name!r} ({error})"
+            ) from None
 
 
 def _in_schema(schema: Schema) -> dict[str, bool]:

@@ -1,9 +1,9 @@
 """Recognizes the rows of a CSV file that may not be what their place suggests, so that the user decides about them.
 
-- A header that looks like data, as in a file that has none.
+- A header that looks like data or does not differ from it, as in a file that has none (`headers.py`).
 - A first row that looks like names or units, as below a title.
-- A last row of numbers that alone has no label, as a spreadsheet's sums have none.
-- A row of totals, or a note below the table.
+- A last row of numbers that alone has no label, as a spreadsheet's sums have none, or that is cut off.
+- A row of totals, a note below the table, or a row that lacks columns.
 
 The first three show only in comparison with the other rows, so `Survey` reads the file before anything is sent.
 
@@ -15,10 +15,14 @@ import re
 from itertools import zip_longest
 
 from magnetar.cli.input.errors import MalformedInput
+from magnetar.cli.input.headers import names_in
 from magnetar.cli.input.numbers import NUMBERS, TEXTS, ColumnValues, Kind, kind_of
 from magnetar.cli.input.table import UNKNOWN, Dialect, Header
 
 BATCH_BYTES = 1 << 20
+COMPARED_ROWS = 200
+"""The number of rows with which the header is compared."""
+CUT_OFF = "a row that is cut off"
 
 _TOTAL = rb"(?:grand |sub-? ?)?totals?|sum|summe|gesamt(?:summe)?|totale|totaal|suma|somme"
 _BEGINS_WITH_TOTAL = re.compile(rb'[ ",;\t|]*(?:%s)' % _TOTAL, re.IGNORECASE)
@@ -64,6 +68,11 @@ def is_note(header: Header, row: bytes, *, is_set_apart: bool) -> bool:
     return (is_set_apart and not any(others)) or (not others and len(UNKNOWN.split(row)) != len(header.names))
 
 
+def lacks_columns(header: Header, row: bytes) -> bool:
+    count = len(header.dialect.split(row)) if b'"' in row else row.count(header.dialect.separators) + 1
+    return any(header.names[count:])
+
+
 class Survey:
     """Collects what the rows of one file show about its header, its first row and its columns.
 
@@ -71,15 +80,19 @@ class Survey:
         file: What precedes a line number in an error.
         rows_max: The number of rows that will be sent, or None for all.
         is_strict: Whether each value must be readable and have a name.
+
+    Attributes:
+        unended_line: The number of the file's last line, if it has no line ending.
     """
 
     def __init__(self, file: str, rows_max: int | None, *, is_strict: bool) -> None:
         self._file, self._rows_max, self._is_strict = file, rows_max, is_strict
         self.rows = self._batch_bytes = self._first_line = self._second_line = self._last_line = 0
-        self.row_bytes_max = 0
+        self.row_bytes_max = self.unended_line = 0
         self.header: Header | None = None
         self._first: list[bytes] = []
         self._last: list[bytes] = []
+        self._top: list[list[str]] = []
         self._batch: dict[int, list[bytes]] = {}
         self._columns: list[ColumnValues] = []
         """The values below the first row."""
@@ -93,6 +106,8 @@ class Survey:
             header.check_names(line, values)
         self.rows += 1
         self.row_bytes_max, self._last_line, self._last = max(self.row_bytes_max, len(row)), line, values
+        if self.rows <= COMPARED_ROWS:
+            self._top.append([value[:200].decode("utf-8", "replace") for value in values])
         if self.rows == 1:
             self.header, self._first_line, self._first = header, line, values
             self._columns = [ColumnValues() for _ in header.names]
@@ -117,10 +132,7 @@ class Survey:
         line, skips = self._first_line, False
         if self._has_names_in_first_row(header, is_header_known=is_header_known):
             skips = is_skipped(choice, line, "a row of names or units", f"--header {line} if it has the names, ")
-        if not is_header_known and any(
-            kind_of(name) in NUMBERS or _WITHOUT_LETTERS.fullmatch(name) or _ADDRESS.fullmatch(name)
-            for name in header.names
-        ):
+        if not is_header_known and self._has_data_in_header(header, has_units=skips):
             raise MalformedInput(
                 f"line {header.line} looks like data instead of column names: use --header {header.line} if it has the "
                 "names, and otherwise add a line of names, or send the lines as they are with --format lines"
@@ -131,7 +143,23 @@ class Survey:
                 column.add([] if skips else self._first[at : at + 1], [line], self._file)
                 column.merge(below)
         skips_last = self._ends_with_sums() and is_skipped(choice, self._last_line, "a row of totals")
+        skips_last = skips_last or (self._ends_early() and is_skipped(choice, self._last_line, CUT_OFF))
         return {one for one, is_left_out in ((line, skips), (self._last_line, skips_last)) if is_left_out}
+
+    def _has_data_in_header(self, header: Header, *, has_units: bool) -> bool:
+        names = header.names
+        if any(kind_of(one) in NUMBERS or _WITHOUT_LETTERS.fullmatch(one) or _ADDRESS.fullmatch(one) for one in names):
+            return True
+        for name, below in zip(names, self._columns, strict=True):
+            if kind_of(name) in TEXTS and below.count(NUMBERS) > below.count(TEXTS):
+                return False
+        return not names_in(names, self._top[has_units:])
+
+    def _ends_early(self) -> bool:
+        """Returns whether the file ends right after a separator, although all other rows have a last value."""
+        if not self._is_strict or self.rows < 2 or self._last_line != self.unended_line or self._last[-1]:
+            return False
+        return self._columns[-1].counts[Kind.empty] == 1 and bool(self._first[-1])
 
     def _ends_with_sums(self) -> bool:
         if self.rows <= 2 or self.rows == self._rows_max or self._last[0] or not self._first[0]:
@@ -147,6 +175,10 @@ class Survey:
         for text, kind, below in zip(texts, kinds, self._columns, strict=False):
             is_word = kind is Kind.word or (kind is Kind.code and not text.isupper())  # SW1A is a postcode, m2 a unit.
             if is_word and below.count(NUMBERS) and not below.count(TEXTS):
+                return True
+        if not is_header_known and len(self._top) > 1:
+            first, *others = self._top
+            if names_in(first, others) > max(names_in(header.names, others), len(first) // 2):
                 return True
         is_set_apart = self._first_line - b"".join(self._first).count(b"\n") > header.line + 1
         return is_set_apart and self._second_line == self._first_line + 1 and not is_header_known

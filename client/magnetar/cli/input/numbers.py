@@ -2,7 +2,8 @@
 
 A column is decided as a whole, so that all its values have one type. It is text if it has codes, such as `01067`, `12a`
 or an id of more than 15 digits, or mostly words. A column that is neither clearly numbers nor clearly text is refused,
-because queries would order its numbers as text.
+because queries would order its numbers as text. Queries read fractions as decimals, unless a program has printed them
+from floats, whose many places would overflow in products.
 
 Pure: this module does no I/O.
 """
@@ -11,6 +12,7 @@ import enum
 import re
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
+from decimal import Decimal
 from functools import lru_cache
 from typing import NamedTuple
 
@@ -18,6 +20,12 @@ from magnetar.cli.input.errors import MalformedInput
 
 NO_VALUE = frozenset({"", "-", "na", "n/a", "#n/a", "nan", "null", "none", "\\n"})
 """What programs write for a missing number, in lowercase."""
+
+
+DIGITS_MAX, WHOLE_DIGITS = 38, 20
+"""The precision of SQL's decimals, and the digits before the point that a column keeps for later values."""
+FLOAT_DIGITS = 15
+"""A float holds any number with this many digits."""
 
 
 class Kind(enum.Enum):
@@ -65,12 +73,38 @@ class Example(NamedTuple):
     value: str
 
 
+class Digits(NamedTuple):
+    """What a type needs to hold some numbers.
+
+    Attributes:
+        has_float: Whether a number has the many places with which programs print an inexact float.
+        exceeds_float: Whether a number is not the text of any float.
+    """
+
+    whole: int = 0
+    places: int = 0
+    has_float: bool = False
+    exceeds_float: bool = False
+
+    @classmethod
+    def of(cls, number: str) -> Digits:
+        exact, nearest = Decimal(number), float(number)
+        count = len(exact.as_tuple().digits)
+        places = count - exact.adjusted() - 1
+        is_float = exact in (Decimal(repr(nearest)), Decimal(f"{nearest:.{count - 1}e}"))
+        return cls(max(count - places, 0), max(places, 0), count > FLOAT_DIGITS and places > 9, not is_float)
+
+    def merged(self, other: Digits) -> Digits:
+        return self._make(map(max, self, other))
+
+
 class ColumnValues:
-    """The number of a column's values of each kind, and the first of them."""
+    """The number of a column's values of each kind, the first of them, and their digits with each decimal mark."""
 
     def __init__(self) -> None:
         self.counts = Counter[Kind]()
         self.examples: dict[Kind, Example] = {}
+        self.digits = dict.fromkeys(_WRITTEN_WITH, Digits())
 
     def add(self, values: Sequence[bytes], lines: Sequence[int], file: str) -> None:
         for value, count in Counter(values).items():
@@ -78,9 +112,13 @@ class ColumnValues:
             self.counts[kind] += count
             if kind not in self.examples:
                 self.examples[kind] = Example(f"{file}line {lines[values.index(value)]}", text)
+            for mark, kinds in _WRITTEN_WITH.items():
+                if kind in kinds or (kind is Kind.integer and len(text) > self.digits[mark].whole):
+                    self.digits[mark] = self.digits[mark].merged(Digits.of(_without_marks(text, mark)))
 
     def merge(self, later: ColumnValues) -> None:
         self.counts += later.counts
+        self.digits = {mark: one.merged(later.digits[mark]) for mark, one in self.digits.items()}
         self.examples |= {kind: one for kind, one in later.examples.items() if kind not in self.examples}
 
     def count(self, kinds: Iterable[Kind]) -> int:
@@ -132,6 +170,29 @@ def _is_numbers(name: str, column: ColumnValues, known: bool | None) -> bool:
     raise not_a_number(name, odd, ", unlike most values")
 
 
+def sql_type(name: str, column: ColumnValues, mark: str, former: str | None) -> str | None:
+    """Returns the type that holds a column's numbers and those of the topic's earlier files. Raises MalformedInput.
+
+    Integers need no type. `former` is the type that the topic has for the column.
+    """
+    digits = column.digits[mark]
+    if not digits.places and digits.whole <= FLOAT_DIGITS:
+        return former
+    if earlier := re.fullmatch(r"DECIMAL\((\d+),(\d+)\)", former or ""):
+        digits = digits.merged(Digits(places=int(earlier[2])))
+    needed = digits.whole + digits.places
+    is_float = former == "DOUBLE" or (digits.has_float and not earlier) or needed > DIGITS_MAX
+    if is_float and not digits.exceeds_float:
+        return "DOUBLE"
+    if needed > DIGITS_MAX:
+        raise MalformedInput(
+            f"the numbers in column {name!r} need more than {DIGITS_MAX} digits, so queries would round them: round "
+            f"them first, or send the column as text with --text {name!r}"
+        )
+    whole = max(WHOLE_DIGITS, digits.whole, int(earlier[1]) - int(earlier[2]) if earlier else 0)
+    return f"DECIMAL({min(DIGITS_MAX, whole + digits.places)},{digits.places})"
+
+
 def not_a_number(name: str, odd: Example, contrast: str = "") -> MalformedInput:
     return MalformedInput(
         f"{odd.place}: {odd.value[:60]!r} in column {name!r} is not a plain number{contrast}: correct it, or send the "
@@ -147,5 +208,9 @@ def json_number(value: str, mark: str) -> str | None:
         return "null"
     if kind is not Kind.integer and kind not in _WRITTEN_WITH[mark]:
         return None
+    return _without_marks(value, mark)
+
+
+def _without_marks(value: str, mark: str) -> str:
     digits = re.sub(rf"[^-+eE0-9{mark}]", "", value).replace(",", ".").removeprefix("+")
     return re.sub(r"^(-?)\.", r"\g<1>0.", digits)

@@ -19,7 +19,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from decimal import Decimal
 
-from magnetar.cli.input.doubts import Doubtful, Survey, is_note, is_skipped, is_total
+from magnetar.cli.input.doubts import CUT_OFF, Doubtful, Survey, is_note, is_skipped, is_total, lacks_columns
 from magnetar.cli.input.errors import MalformedInput
 from magnetar.cli.input.later_headers import LaterHeaders
 from magnetar.cli.input.table import FENCE, IS_FENCE, UNKNOWN, Header, HeaderSearch
@@ -174,14 +174,19 @@ class Rows:
             self._any_row = True
             self._search.check_first_row(header, number, row)
             self._table_end = number
-            return number in self._reading.skipped_lines
+            return number in self._reading.skipped_lines or self._is_cut_off(header, number, row)
         is_set_apart = number > self._table_end + 1 and number - row.count(b"\n") > self._table_end + 1
         if self._sent_as is SentAs.json and is_note(header, row, is_set_apart=is_set_apart):
             return is_skipped(self._reading.doubtful, number, "a note")
         self._table_end = number
-        return number in self._reading.skipped_lines or (
-            is_total(header.dialect, row) and is_skipped(self._reading.doubtful, number, "a row of totals")
-        )
+        if is_total(header.dialect, row):
+            return is_skipped(self._reading.doubtful, number, "a row of totals")
+        return number in self._reading.skipped_lines or self._is_cut_off(header, number, row)
+
+    def _is_cut_off(self, header: Header, number: int, row: bytes) -> bool:
+        """Like `_is_left_out`, for a row whose object would get empty values that the file does not have."""
+        is_short = self._sent_as is SentAs.json and lacks_columns(header, row)
+        return is_short and is_skipped(self._reading.doubtful, number, f"{CUT_OFF}, because it lacks columns")
 
     def _end(self) -> None:
         if self._pending:
@@ -204,6 +209,8 @@ class Rows:
         elif not data and self._rest:
             lines = [bytes(self._rest)]
             self._rest.clear()
+            if self._survey is not None:
+                self._survey.unended_line = self.line + 1
         else:
             lines = []
             self._rest += data

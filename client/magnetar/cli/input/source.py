@@ -23,7 +23,7 @@ from magnetar.cli.framework.output import note
 from magnetar.cli.framework.progress import progress_bar
 from magnetar.cli.input.doubts import Survey
 from magnetar.cli.input.errors import MalformedInput, NoSuchColumn
-from magnetar.cli.input.numbers import ColumnValues, decimal_marks
+from magnetar.cli.input.numbers import ColumnValues, decimal_marks, sql_type
 from magnetar.cli.input.rows import Format, Group, Reading, SentAs
 from magnetar.cli.input.text_input import TextInput
 
@@ -49,6 +49,8 @@ FIELD_BYTES_MAX = 8
 
 type Check = Callable[[bytes], object]
 """Raises MalformedInput if a payload cannot be sent."""
+type Types = dict[str, str | None]
+"""The SQL type of each column, or None if queries infer it."""
 
 
 class InputFailed(CommandFailed):
@@ -106,15 +108,24 @@ def format_of(files: Sequence[str]) -> Format:
 
 
 async def read_files(
-    files: Sequence[str], reading: Reading, count: int | None, progress: bool, check: Check | None = None
+    files: Sequence[str],
+    reading: Reading,
+    count: int | None,
+    progress: bool,
+    check: Check | None = None,
+    types: Types | None = None,
 ) -> AsyncIterator[Group]:
-    """Like `read_messages`, for one file after another. The encoding and the header are found anew in each."""
+    """Like `read_messages`, for one file after another. The encoding and the header are found anew in each.
+
+    Args:
+        types: The types of the topic. Before the first message, they are changed to hold the files' values too.
+    """
     if len(files) > 1:
         _check_readable(files)
     with ExitStack() as stack:
         inputs: list[tuple[Reading, _Pipe | None]] = [(reading, None)] * len(files)
         if reading.format is Format.csv:
-            inputs = await _first_pass(files, reading, count, stack, check)
+            inputs = await _first_pass(files, reading, count, stack, check, types)
         for file, (found, pipe) in zip(files, inputs, strict=True):
             if count == 0 and len(files) > 1:
                 return
@@ -128,7 +139,12 @@ async def read_files(
 
 
 async def _first_pass(
-    files: Sequence[str], reading: Reading, count: int | None, stack: ExitStack, check: Check | None
+    files: Sequence[str],
+    reading: Reading,
+    count: int | None,
+    stack: ExitStack,
+    check: Check | None,
+    types: Types | None,
 ) -> list[tuple[Reading, _Pipe | None]]:
     """Checks CSV files, and returns how to read each of them. Raises InputFailed."""
     is_json, is_known = reading.sent_as is SentAs.json, (reading.header_line or reading.key_column) is not None
@@ -147,6 +163,9 @@ async def _first_pass(
             separators.add(survey.header.dialect.separators)
     with _refusing():
         marks = decimal_marks(columns, reading.are_numbers, separators, reading.decimal_mark) if is_json else {}
+        if types is not None:
+            types |= {name: sql_type(name, columns[name], mark, types.get(name)) for name, mark in marks.items()}
+            types |= dict.fromkeys(name for name in types if name in columns and name not in marks)
     inputs = [(replace(reading, marks=marks, skipped_lines=lines), pipe) for lines, pipe, _ in found]
     for file, (own, pipe), (lines, _, survey) in zip(files, inputs, found, strict=True):
         if check is not None or _message_bytes_bound(survey) > reading.message_bytes_max:

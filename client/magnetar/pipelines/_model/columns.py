@@ -13,6 +13,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any
 
 import duckdb
@@ -26,7 +27,7 @@ from magnetar.pipelines._model.evolution.versions import recast, replaces, types
 from magnetar.pipelines._model.field_paths import Field, fields_in
 from magnetar.pipelines._model.functions import InputRow
 from magnetar.pipelines._model.guards import Guard
-from magnetar.pipelines._model.inference import Inference, large_fields
+from magnetar.pipelines._model.inference import Inference, large_fields, with_places
 from magnetar.pipelines._model.json_table import columns_of
 from magnetar.pipelines._model.json_values import DELETIONS, from_json, json_text, object_of
 from magnetar.pipelines._model.row_group import RowGroup
@@ -203,11 +204,12 @@ class TopicColumns:
         return replace(self, types={**self.types, **wider}, units=inference.units, hidden=frozenset(hidden))
 
     def _start(self, known: ValueType, name: str, value: Any) -> ValueType:
-        """Gives a column without a type that of a pipeline's results, unless this value shows that it is outdated."""
-        if not self.schema.results or known != NULL or (type := self.schema.results.get(name)) is None:
-            return known
-        plain = from_json(json_text(value))
-        return next((one for one in (type, *types_for(type)) if fits(one, plain, name)), known)
+        """Gives a new column its recorded type if the value fits it, and a column of decimals the places it needs."""
+        if (type := self.schema.results.get(name)) is not None and known == NULL:
+            plain = from_json(json_text(value))
+            known = next((one for one in (type, *types_for(type)) if fits(one, plain, name)), known)
+        is_decimal = self.schema.has_decimals if type is None else pa.types.is_decimal(type)
+        return with_places(known, value, is_large=name in self.large) if is_decimal else known
 
     def with_new(self, rows: Iterable[InputRow]) -> TopicColumns:
         """Returns the columns with the new fields of these rows, at any depth. Known types do not become JSON."""
@@ -284,24 +286,22 @@ def find_columns(
     def may_be_json(path: str, type: ValueType) -> bool:
         return type == OPEN_DECIMAL or _column_of(path) not in registered.types
 
+    inference = partial(Inference, (), {}, may_be_json, is_sample=True)
     sample = [InputRow(row) if isinstance(row, bytes) else row for row in rows]
-    columns = TopicColumns({}).with_schema(registered).widened(sample, Inference((), {}, may_be_json, is_sample=True))
+    columns = TopicColumns({}).with_schema(registered).widened(sample, inference())
     if mixed := {name for name in registered.results if "JSON" in columns.types.get(name, "")}:
         # These columns also have rows from before an edit, or from another program.
         results = {name: type for name, type in registered.results.items() if name not in mixed}
-        return find_columns(sample, time=time, declared=declared, registered=replace(registered, results=results))
+        registered = replace(registered, results=results, has_decimals=False)
+        return find_columns(sample, time=time, declared=declared, registered=registered)
     columns = columns.declared({name: check_type(name, type) for name, type in (declared or {}).items()}, time)
     if len(columns.types) > COLUMNS_MAX:
         raise InvalidArgument(f"the rows have more than {COLUMNS_MAX} different columns")
     timed = {name: type for name, type in columns.types.items() if name in columns.fixed and "TIMESTAMP" in type}
     if timed:
-        found = TopicColumns(timed, fixed=frozenset(timed)).widened(sample, _fixed_inference())
+        found = TopicColumns(timed, fixed=frozenset(timed)).widened(sample, inference())
         columns = replace(columns, units={**found.units, **columns.units})
     return replace(columns, hidden=frozenset())
-
-
-def _fixed_inference() -> Inference:
-    return Inference((), {}, lambda _path, _type: True, is_sample=True)
 
 
 def to_rows(

@@ -32,6 +32,7 @@ from magnetar.pipelines._model.value_types import (
     VARCHAR,
     ValueType,
     type_name,
+    with_scalars,
 )
 
 Convert: TypeAlias = Callable[[Any], Any]
@@ -147,13 +148,7 @@ class _WithRemedy(ValueError):
 
 def storage_of(type: ValueType) -> ValueType:
     """Replaces JSON and UUID by their storage types, because `pa.array` cannot build them inside other types."""
-    if pa.types.is_struct(type):
-        return pa.struct([(field.name, storage_of(field.type)) for field in type])
-    if pa.types.is_map(type):
-        return pa.map_(storage_of(type.key_type), storage_of(type.item_type))
-    if pa.types.is_list(type):
-        return pa.list_(storage_of(type.value_type))
-    return getattr(type, "storage_type", type)
+    return with_scalars(type, lambda one: getattr(one, "storage_type", one))
 
 
 def _nested(type: ValueType, path: str, rules: Rules) -> Convert:

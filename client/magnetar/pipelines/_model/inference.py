@@ -4,6 +4,7 @@ Pure: this module does no I/O.
 """
 
 from collections.abc import Callable, Collection, Iterator, Mapping
+from decimal import Decimal
 from typing import Any
 
 import pyarrow as pa
@@ -14,6 +15,7 @@ from magnetar.pipelines._model.json_values import LongNumber, text_of
 from magnetar.pipelines._model.value_types import (
     BIGINT,
     BOOLEAN,
+    DIGITS_MAX,
     DOUBLE,
     EMPTY_OBJECT,
     FINE_DECIMAL,
@@ -117,11 +119,23 @@ class Inference:
         return JSON
 
 
+def with_places(known: ValueType, value: Any, *, is_large: bool) -> ValueType:
+    """Returns a decimal type for a number that does not fit. The type keeps 20 digits for earlier values."""
+    is_decimal = pa.types.is_decimal(known)
+    if not isinstance(value, float | Decimal) or not (is_decimal or known in (NULL, BIGINT)) or fits(known, value, ""):
+        return known
+    exponent = Decimal(str(value)).as_tuple().exponent  # That of NaN is a letter.
+    if isinstance(exponent, str) or -exponent > FINE_DECIMAL.scale or (is_decimal and is_large):
+        return FINE_DECIMAL if isinstance(value, LongNumber) and not is_decimal else known  # A DOUBLE would round it.
+    places = max(-exponent, known.scale if is_decimal else 0)
+    return pa.decimal128(min(DIGITS_MAX, max(20 + places, known.precision if is_decimal else 0)), places)
+
+
 def large_fields(values: pa.Array, path: str) -> Iterator[str]:
     """Yields the paths of the fields with a number that a type with more fractional digits cannot hold."""
     type = storage_of(values.type)
     values = values if type == values.type else values.view(type)  # Arrow cannot flatten empty lists of JSON.
-    if type.id == BIGINT.id or type == OPEN_DECIMAL:
+    if type.id == BIGINT.id or (pa.types.is_decimal(type) and type.scale):
         limit, found = 1 << 53 if type.id == BIGINT.id else 10**20 - 1, pc.min_max(values)
         if max(-(found[0].as_py() or 0), found[1].as_py() or 0) > limit:
             yield path

@@ -8,6 +8,7 @@ Pure: this module does no I/O.
 
 import re
 from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
 from functools import lru_cache
 
 import pyarrow as pa
@@ -17,9 +18,8 @@ import pyarrow.json
 from magnetar.pipelines._model.converters import unit_of
 from magnetar.pipelines._model.event_time import FIRST_US, LAST_US
 from magnetar.pipelines._model.value_types import (
-    BIGINT,
-    BOOLEAN,
     DOUBLE,
+    FINE_DECIMAL,
     JSON,
     NULL,
     TIMESTAMP,
@@ -27,6 +27,7 @@ from magnetar.pipelines._model.value_types import (
     VARCHAR,
     ValueType,
     arrow_type,
+    is_plain,
 )
 
 LONG_BYTES = 2000
@@ -42,6 +43,9 @@ _CONSTANT = re.compile(rb"[:,\[]\s*-?(?:NaN|Inf)")
 
 _TINY = re.compile(rb"[eE]-0*[1-9][0-9]{2}")
 """Matches an exponent of -100 or less. Arrow's parser silently reads a number that is too small for a DOUBLE as 0."""
+
+_LONG_FRACTION = r":\s*-?([0-9.]{17}|[0-9.]+[eE])"
+"""Matches the numbers that a DOUBLE may not print with the same digits. Decimal columns are parsed as DOUBLE first."""
 
 _MINUS_ZERO = re.compile(rb"-0\s*[,}\]]")
 """Matches the integer -0. In a DOUBLE column, Python and DuckDB read it as 0.0, but Arrow's parser as -0.0."""
@@ -64,7 +68,9 @@ def columns_of(
     parsed = {name: _parsed_type(type) for name, type in types.items()}
     if any(type is None for type in parsed.values()):
         return None
-    if not payloads or not _are_objects(pa.array(payloads, pa.binary())):
+    if not payloads or not _are_objects(texts := pa.array(payloads, pa.binary())):
+        return None
+    if "DECIMAL" in "".join(types.values()) and pc.any(pc.match_substring_regex(texts, _LONG_FRACTION)).as_py():
         return None
     lines = b"\n".join(payloads)
     if (b"NaN" in lines or b"Inf" in lines) and _CONSTANT.search(lines):
@@ -89,15 +95,9 @@ def _parsed_type(name: str) -> ValueType | None:
         return NULL
     if name in _TIMES:
         return VARCHAR
-    return arrow_type(name) if _is_plain(arrow_type(name)) else None
-
-
-def _is_plain(type: ValueType) -> bool:
-    if pa.types.is_struct(type):
-        return all(_is_plain(field.type) for field in type)
-    if pa.types.is_list(type):
-        return _is_plain(type.value_type)
-    return type in (BIGINT, DOUBLE, VARCHAR, BOOLEAN, NULL)
+    if pa.types.is_decimal(type := arrow_type(name)):
+        return DOUBLE if type.scale <= FINE_DECIMAL.scale else None  # With more places, Arrow's cast may overflow.
+    return type if is_plain(type) and not re.search(r"\bJSON(?=[,)\[])|\bMAP\(", name) else None
 
 
 def _are_objects(payloads: pa.Array) -> bool:
@@ -141,7 +141,10 @@ def _converted(type: str, values: pa.Array, unit_us: int) -> pa.Array | None:
         return None if times is None else times.cast(_TIMES[type])
     if type == "JSON":
         return pa.ExtensionArray.from_storage(JSON, values.cast(VARCHAR))
-    return values if _is_exact(values) else None
+    with suppress(pa.ArrowInvalid):  # A number has more digits than its decimal column.
+        if _is_exact(values):
+            return values.cast(VARCHAR).cast(arrow_type(type)) if type.startswith("DECIMAL") else values
+    return None
 
 
 def _is_exact(values: pa.Array) -> bool:

@@ -59,7 +59,9 @@ class TopicSchema:
     ended: str = field(default="", compare=False)
     """Why a mirror no longer writes to the topic, or "" for any other topic."""
     results: Mapping[str, ValueType] = field(default_factory=dict, compare=False)
-    """The types of the results that pipelines publish. They replace inference, and never change a known column."""
+    """The recorded types of results and CSV files. They replace inference, and never change a known column."""
+    has_decimals: bool = field(default=False, compare=False)
+    """Whether a fraction in any other column is a decimal too, because the topic has the rows of CSV files."""
 
 
 NO_SCHEMA = TopicSchema()

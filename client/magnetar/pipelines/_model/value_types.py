@@ -3,7 +3,7 @@
 Pure: this module does no I/O.
 """
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from functools import lru_cache
@@ -132,6 +132,21 @@ def is_name(name: str) -> bool:
 
 def is_number(type: ValueType) -> bool:
     return bool(pa.types.is_integer(type) or pa.types.is_floating(type) or pa.types.is_decimal(type))
+
+
+def with_scalars(type: ValueType, change: Callable[[ValueType], ValueType]) -> ValueType:
+    """Applies a function to the scalar types at all levels of a type."""
+    if pa.types.is_struct(type):
+        return pa.struct([(one.name, with_scalars(one.type, change)) for one in type])
+    if pa.types.is_map(type) and type != EMPTY_OBJECT:
+        return pa.map_(with_scalars(type.key_type, change), with_scalars(type.item_type, change))
+    return pa.list_(with_scalars(type.value_type, change)) if pa.types.is_list(type) else change(type)
+
+
+def is_plain(type: ValueType) -> bool:
+    """Returns whether plain JSON shows that a value has this type."""
+    parts = [type.field(at).type for at in range(type.num_fields)]
+    return all(map(is_plain, parts)) if parts else type in (NULL, BOOLEAN, BIGINT, DOUBLE, VARCHAR, JSON)
 
 
 def scalar_type(value: object) -> ValueType:

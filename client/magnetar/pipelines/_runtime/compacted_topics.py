@@ -6,10 +6,10 @@ from itertools import permutations
 
 from magnetar.client import AlreadyExists, Client, InvalidArgument, NotAuthorized, OperationRefused, TopicNotFound
 from magnetar.client._tooling.admin import is_compacted
+from magnetar.client._tooling.annotations import annotations_of
 from magnetar.pipelines._model.steps import EachStep, SqlStep
 from magnetar.pipelines._runtime.debezium_rows import is_change_of_table
 from magnetar.pipelines._runtime.recovery.repairs import InputChanged
-from magnetar.pipelines._runtime.result_topics import IS_TABLE, described_results
 from magnetar.pipelines._runtime.rows import first_rows
 from magnetar.pipelines._state.outbox import is_sink, last_number
 from magnetar.pipelines._state.progress import has_read, topics_read
@@ -33,7 +33,7 @@ async def is_table(client: Client, topic: str, *, is_own: bool = False) -> bool 
             return True
         if rows:
             is_keyed = rows[0].key is not None and not is_own
-            return is_keyed and bool((await described_results(client, topic)).get(IS_TABLE))
+            return is_keyed and (await annotations_of(client, topic)).is_table
     return None
 
 

@@ -7,12 +7,12 @@ from functools import cache
 from typing import NamedTuple
 
 from magnetar.client import Client, InvalidArgument, MagnetarError, Schema, SchemaMismatch, TopicNotFound
+from magnetar.client._tooling.annotations import annotations_of
 from magnetar.client._tooling.schemas import JsonValues, newest_schema
 from magnetar.pipelines._model.functions import InputRow
 from magnetar.pipelines._model.schema_columns import columns_in
 from magnetar.pipelines._model.topic_schema import TopicSchema
 from magnetar.pipelines._model.value_types import arrow_type
-from magnetar.pipelines._runtime.result_topics import TYPES, described_results
 from magnetar.pipelines._runtime.rows import first_rows
 
 
@@ -53,14 +53,14 @@ async def registered_columns(client: Client, topic: str) -> TopicSchema:
 
 
 async def result_types(client: Client, topic: str) -> TopicSchema:
-    """Returns what is known about the messages without a schema: the types that a pipeline has given its results."""
-    found = {}
-    for name, type in (await described_results(client, topic)).get(TYPES, {}).items():
+    """Returns what is known about the messages without a schema: the types that their writers have recorded."""
+    found, recorded = {}, await annotations_of(client, topic)
+    for name, type in recorded.types.items():
         from magnetar.pipelines._model.columns import check_type  # Functions start faster without DuckDB.
 
         with suppress(InvalidArgument):
             found[name] = arrow_type(check_type(name, type))
-    return TopicSchema(results=found)
+    return TopicSchema(results=found, has_decimals=recorded.has_decimals)
 
 
 def _validator(schema: Schema, named: Mapping[str, Schema]) -> Callable[[object], bool]:

@@ -133,6 +133,7 @@ class SharedNumbers:
     def check_widening(self, former: TopicColumns) -> None:
         """Raises InvalidArgument if the query would show that a field has a wider type than in the former columns."""
         before, now = _number_fields(former), _number_fields(self._columns)
+        now |= {(name,): type for name, type in self._columns.inferred.items() if pa.types.is_decimal(type)}
         wider = {path: (type, now[path]) for path, type in before.items() if now.get(path, type) != type}
         for path, found in self._plans.fields(wider, lambda one: one.revealing).items():
             if now[path] != LONG_INTEGER or found.type_dependent:  # Both integer types have the same text.

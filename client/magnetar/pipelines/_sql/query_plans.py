@@ -17,6 +17,7 @@ from magnetar.client.errors import InvalidArgument
 from magnetar.pipelines._model.columns import TopicColumns
 from magnetar.pipelines._model.field_paths import FieldPath, path_text, with_types
 from magnetar.pipelines._model.guards import Guard
+from magnetar.pipelines._model.sql.syntax import nodes
 from magnetar.pipelines._model.steps import SqlStep, TableInput
 from magnetar.pipelines._model.value_types import ValueType
 from magnetar.pipelines._sql.decimals import create_views, exact_query
@@ -146,7 +147,9 @@ class QueryPlans:
                 tables = {one.name: one.types for one in inputs_of(self._step, columns)}
                 create_views(cursor, tables)
                 query, is_mirrored = self._step.query, reads_mirror(self._step, columns)
-                if is_mirrored or re.search("(?i)DECIMAL|NUMERIC", f"{query} {tables}"):
+                has_decimals = is_mirrored or re.search("(?i)DECIMAL|NUMERIC", f"{query} {tables}")
+                # An exact quotient is computed from text, which must not keep the integers of a file from widening.
+                if has_decimals and not columns[self._topic].schema.has_decimals:
                     query = exact_query(cursor, query, is_mirrored=is_mirrored, widens=False)
                 results = list(map(str, cursor.sql(query).types))
                 [[text]] = cursor.execute("SELECT json_serialize_plan(?)", [query]).fetchall()
@@ -177,17 +180,13 @@ def _calls(operator: Mapping[str, Any]) -> tuple[list[Call], bool]:
     """Returns the calls of an operator and its inputs, and whether one of these operators aggregates rows."""
     inputs = [_calls(one) for one in operator.get("children", ())]
     follows = any(aggregates for _, aggregates in inputs)
-    own = _expressions([value for key, value in operator.items() if key != "children"])
+    own = [call for one in nodes({**operator, "children": None}) for call in _expressions(one)]
     calls = [Call(*call, follows) for call in own] + [call for some, _ in inputs for call in some]
     return calls, follows or operator["type"] == "LOGICAL_AGGREGATE_AND_GROUP_BY"
 
 
 def _expressions(node: Any) -> Iterator[tuple[str, tuple[str, ...], str]]:
-    """Yields the name, the argument types and the return type of each call in a part of a plan."""
-    for one in node.values() if isinstance(node, dict) else node if isinstance(node, list) else ():
-        yield from _expressions(one)
-    if not isinstance(node, dict):
-        return
+    """Yields the name, the argument types and the return type of a node of a plan, if it is a call."""
     if "null_order" in node and "expression" in node:
         yield "ORDER BY", (_type_of(node["expression"]),), ""
     elif node.get("expression_class") == "BOUND_CONSTANT" and isinstance(text := node["value"].get("value"), str):

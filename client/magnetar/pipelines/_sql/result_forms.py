@@ -14,7 +14,7 @@ Pure: this module does no I/O.
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any, TypeAlias
 
 import duckdb
@@ -25,7 +25,7 @@ from magnetar.pipelines._model.json_values import LongNumber, object_of
 from magnetar.pipelines._model.result_origins import FieldPath, named_columns
 from magnetar.pipelines._model.row_group import RowGroup
 from magnetar.pipelines._model.steps import SqlStep
-from magnetar.pipelines._model.value_types import BIGINT, DOUBLE, ValueType, fields_of, type_name
+from magnetar.pipelines._model.value_types import BIGINT, DOUBLE, ValueType, fields_of, type_name, with_scalars
 from magnetar.pipelines._sql.growing_columns import planned_columns
 from magnetar.pipelines._sql.query_results import target_type
 from magnetar.pipelines._state.outbox import is_sink
@@ -145,16 +145,9 @@ def _is_same(value: Any, sent: Any) -> bool:
 
 
 def _without_fractions(columns: TopicColumns) -> TopicColumns:
-    narrow = {name: type_name(_narrowed(type)) for name, type in columns.inferred.items()}
+    narrowed = partial(with_scalars, change=lambda type: BIGINT if type == DOUBLE else type)
+    narrow = {name: type_name(narrowed(type)) for name, type in columns.inferred.items()}
     return replace(columns, types={**columns.types, **narrow})
-
-
-def _narrowed(type: ValueType) -> ValueType:
-    if pa.types.is_struct(type):
-        return pa.struct([(field.name, _narrowed(field.type)) for field in type])
-    if pa.types.is_list(type):
-        return pa.list_(_narrowed(type.value_type))
-    return BIGINT if type == DOUBLE else type
 
 
 def _integer_converter(type: ValueType) -> Callable[[Any], Any]:

@@ -3,7 +3,7 @@
 Pure: this module does no I/O.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -78,15 +78,6 @@ def portable(type: ValueType) -> ValueType:
     return JSON if type in (NULL, EMPTY_OBJECT) else VARCHAR if type in (UUID, TIME_OF_DAY) else type
 
 
-def with_scalars(type: ValueType, change: Callable[[ValueType], ValueType]) -> ValueType:
-    """Applies a function to the scalar types at all levels of a type."""
-    if pa.types.is_struct(type):
-        return pa.struct([(one.name, with_scalars(one.type, change)) for one in type])
-    if pa.types.is_map(type) and type != EMPTY_OBJECT:
-        return pa.map_(change(type.key_type), with_scalars(type.item_type, change))
-    return pa.list_(with_scalars(type.value_type, change)) if pa.types.is_list(type) else change(type)
-
-
 def columns_of(
     topic: str, rows: Sequence[InputRow], registered: TopicSchema = NO_SCHEMA, declared: Mapping[str, str] | None = None
 ) -> TopicColumns:
@@ -97,10 +88,12 @@ def columns_of(
         found = found.with_large(table).with_new(some[at] for at, _ in unfit)
     if not found.types:
         raise InvalidArgument(f"the topic has no rows yet from which to infer its columns (topic=`{topic}`)")
+    names = {*map(str.lower, found.types)}  # Only later rows may have the other recorded columns.
+    later = {name: type_name(type) for name, type in registered.results.items() if name.lower() not in names}
     # A pipeline would add decimal places when a later row needs them.
     fields = (one for one in found.nested_fields(declared=False) if one.shape.text == "decimal")
     narrow = [one.path for one in fields if one.type == OPEN_DECIMAL and path_text(one.path) not in found.large]
-    return replace(found, types=with_types(found.types, dict.fromkeys(narrow, FINE_DECIMAL)))
+    return replace(found, types=with_types({**found.types, **later}, dict.fromkeys(narrow, FINE_DECIMAL)))
 
 
 def quoted(name: str) -> str:

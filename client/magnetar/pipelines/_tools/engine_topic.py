@@ -5,6 +5,7 @@ from typing import NamedTuple
 
 from magnetar.client import Client, InvalidArgument, Schema
 from magnetar.client._tooling.admin import is_compacted
+from magnetar.client._tooling.annotations import annotations_of
 from magnetar.client._tooling.schemas import VALUE_SUFFIX, schemas_by_id
 from magnetar.client._tooling.values import full_topic
 from magnetar.client.schema import schema_id_of
@@ -12,8 +13,9 @@ from magnetar.pipelines._model.columns import TopicColumns
 from magnetar.pipelines._model.functions import InputRow
 from magnetar.pipelines._model.json_values import DELETIONS
 from magnetar.pipelines._model.schema_columns import columns_in
-from magnetar.pipelines._model.topic_schema import NO_SCHEMA
+from magnetar.pipelines._model.value_types import is_plain
 from magnetar.pipelines._runtime.rows import first_rows
+from magnetar.pipelines._runtime.samples import result_types
 from magnetar.pipelines._tools.engine_columns import columns_of
 
 INSPECTED_ROWS = 50_000
@@ -34,7 +36,14 @@ class EngineTopic(NamedTuple):
     columns: TopicColumns
     rows: Sequence[InputRow] = ()
     schemas: Mapping[int, tuple[Schema, Mapping[str, Schema]]] = {}
-    is_compacted: bool = False
+    is_table: bool = False
+
+    @property
+    def is_plain(self) -> bool:
+        """Whether all types are inferred from plain JSON, so that an engine's own parser can read the values."""
+        recorded = self.columns.schema
+        types = (self.columns.inferred if recorded.has_decimals else recorded.results).values()
+        return not self.schemas and not self.columns.fixed and all(map(is_plain, types))
 
 
 async def describe_topic(client: Client, topic: str, declared: Mapping[str, str] | None = None) -> EngineTopic:
@@ -46,9 +55,10 @@ async def describe_topic(client: Client, topic: str, declared: Mapping[str, str]
     ids = [*sorted(used - {*registered}), *registered] if used or not rows else []
     found = await schemas_by_id(client, ids)
     schemas = {id: found[id] for id in ids if id in found}
-    newest = columns_in(*[*schemas.values()][-1]) if schemas else NO_SCHEMA
+    newest = columns_in(*[*schemas.values()][-1]) if schemas else await result_types(client, topic)
     columns = columns_of(topic, rows, newest, declared)
-    return EngineTopic(topic.rpartition("/")[2], columns, rows, schemas, await is_compacted(client, topic))
+    is_table = await is_compacted(client, topic) or (await annotations_of(client, topic)).is_table
+    return EngineTopic(topic.rpartition("/")[2], columns, rows, schemas, is_table)
 
 
 async def _schema_ids(client: Client, topic: str) -> list[int]:

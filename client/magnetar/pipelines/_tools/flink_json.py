@@ -28,12 +28,12 @@ from magnetar.pipelines._model.value_types import (
     DOUBLE,
     FINE_DECIMAL,
     JSON,
-    LONG_INTEGER,
     VARCHAR,
     ValueType,
     arrow_type,
+    with_scalars,
 )
-from magnetar.pipelines._tools.engine_columns import FLINK, PAYLOAD, literal, portable, quoted, with_scalars
+from magnetar.pipelines._tools.engine_columns import FLINK, PAYLOAD, literal, portable, quoted
 from magnetar.pipelines._tools.engine_topic import EngineTopic
 
 _DAY = r"\d{4}-\d\d-\d\d"
@@ -66,7 +66,7 @@ def json_columns(topic: EngineTopic, time: str | None, *, checks_fields: bool) -
         columns.types, {one.path: FINE_DECIMAL for one in fields if one.is_inferred and one.type == BIGINT}
     )
     times = [str(row[time]) for row in rows if time is not None and row.get(time) is not None]
-    is_inferred = not (topic.schemas or columns.fixed or any(one.type == LONG_INTEGER for one in fields))
+    is_inferred = topic.is_plain and not any(pa.types.is_decimal(one.type) for one in fields)
     if is_inferred and not checks_fields and all(re.fullmatch(_IN_UTC, one) for one in times):
         return _inferred_columns({name: arrow_type(type) for name, type in types.items()}, time)
     for one in (one for one in times if not re.fullmatch(_TIME, one)):

@@ -28,10 +28,8 @@ def flink_table(
         time: The column that holds the event time, or None to use the time of the message.
         kafka: The address at which a broker accepts Kafka clients.
         registry: The URL of the schema registry, which Flink needs for Avro.
-        by_key: Whether the table has only the newest row of each message key, as it does by default if the topic is
-            compacted or mirrored.
+        by_key: Whether the table has only the newest row of each message key, as it does by default for a table.
         checks_fields: Whether a field that the table lacks fails the job. By default, it does only with a schema.
-            Jobs on plain JSON may rely on the tables of earlier releases, which ignored such fields.
 
     Raises:
         InvalidArgument: Flink cannot read the values exactly, or `time` is not a column with times.
@@ -51,7 +49,7 @@ def flink_table(
     if time is None:
         names.append(time := TIME)
         columns.append(f"{quoted(TIME)} TIMESTAMP_LTZ(3) METADATA FROM 'timestamp' VIRTUAL")
-    if (topic.is_compacted or topic.columns.shape.source_type == TABLE) if by_key is None else by_key:
+    if (topic.is_table or topic.columns.shape.source_type == TABLE) if by_key is None else by_key:
         names.append(KEY)
         columns += [f"{quoted(KEY)} STRING", f"PRIMARY KEY ({quoted(KEY)}) NOT ENFORCED"]
         options |= {"connector": "upsert-kafka", "key.format": "raw", "value.fields-include": "EXCEPT_KEY"}

@@ -18,8 +18,16 @@ from magnetar.pipelines._model.field_paths import path_text
 from magnetar.pipelines._model.functions import InputRow
 from magnetar.pipelines._model.json_values import DELETIONS
 from magnetar.pipelines._model.row_group import RowGroup
-from magnetar.pipelines._model.value_types import BIGINT, BOOLEAN, TIMESTAMPTZ, VARCHAR, arrow_type, type_name
-from magnetar.pipelines._tools.engine_columns import DELETED, PAYLOAD, portable, with_scalars
+from magnetar.pipelines._model.value_types import (
+    BIGINT,
+    BOOLEAN,
+    TIMESTAMPTZ,
+    VARCHAR,
+    arrow_type,
+    type_name,
+    with_scalars,
+)
+from magnetar.pipelines._tools.engine_columns import DELETED, PAYLOAD, portable
 from magnetar.pipelines._tools.engine_topic import EngineTopic
 
 

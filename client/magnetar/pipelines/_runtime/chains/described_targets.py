@@ -1,13 +1,14 @@
-"""Describes a pipeline's result topics to their readers, before the results are committed. See `result_topics.py`."""
+"""Describes a pipeline's result topics to their readers, before the results are committed."""
 
 import re
 from collections.abc import Callable
 from contextlib import suppress
 
 from magnetar.client import Client, InvalidArgument, NotAuthorized, OperationRefused, QuotaExceeded, SchemaMismatch
+from magnetar.client._tooling.annotations import annotate, annotations_of
 from magnetar.pipelines._model.steps import EachStep, SqlStep
+from magnetar.pipelines._model.value_types import NULL, is_plain, type_name
 from magnetar.pipelines._runtime.compacted_topics import compacted, is_table
-from magnetar.pipelines._runtime.result_topics import IS_TABLE, describe_results, described_results
 from magnetar.pipelines._state.result_columns import ResultColumns
 from magnetar.pipelines.pipeline import Pipeline
 
@@ -26,8 +27,9 @@ class DescribedTargets:
             if self._described.get(topic) == (types, keeps_rows):
                 continue
             is_kept = keeps_rows and all([await self._reads_table(step, columns) for step in steps])
+            names = {name: None if is_plain(one) else type_name(one) for name, one in types.items() if one != NULL}
             try:
-                await describe_results(self._client, topic, types, is_table=is_kept)
+                await annotate(self._client, topic, names, is_table=is_kept)
             except (InvalidArgument, NotAuthorized, OperationRefused, QuotaExceeded, SchemaMismatch) as error:
                 self._report(f"readers of {topic} must declare its types, and whether it is a table: {error}")
             self._described[topic] = dict(types), keeps_rows
@@ -44,7 +46,7 @@ class DescribedTargets:
     async def _reads_table(self, step: EachStep | SqlStep, columns: ResultColumns) -> bool:
         """Reads rows only from Debezium's topics, because a pipeline of functions may lack the permission."""
         client, topic = self._client, step.topics[0]
-        if await compacted(client, [topic]) or (await described_results(client, topic)).get(IS_TABLE):
+        if await compacted(client, [topic]) or (await annotations_of(client, topic)).is_table:
             return True
         with suppress(NotAuthorized):
             return step.target in columns.from_debezium and bool(await is_table(client, topic))

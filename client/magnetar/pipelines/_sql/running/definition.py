@@ -8,6 +8,8 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+import pyarrow as pa
+
 from magnetar.client.errors import InvalidArgument
 from magnetar.pipelines._model.columns import TopicColumns
 from magnetar.pipelines._model.functions import NeedsRebuild
@@ -15,7 +17,7 @@ from magnetar.pipelines._model.plan import query_text, syntax_tree
 from magnetar.pipelines._model.result_origins import reads_whole_rows
 from magnetar.pipelines._model.sql.syntax import is_window, nodes
 from magnetar.pipelines._model.steps import SqlStep
-from magnetar.pipelines._model.value_types import DOUBLE, JSON, NULL, arrow_type, is_number, merged
+from magnetar.pipelines._model.value_types import DOUBLE, FINE_DECIMAL, JSON, NULL, arrow_type, is_number, merged
 from magnetar.pipelines._sql.running.neighbours import reach_of
 
 FORMAT = 2
@@ -112,4 +114,6 @@ def _widens(before: str, now: str) -> bool:
     old, new = arrow_type(before), arrow_type(now)
     if old in (new, NULL) or (is_number(old) and is_number(new) and ("INT" in before or new == DOUBLE)):
         return True
+    if pa.types.is_decimal(old) and pa.types.is_decimal(new) and old.scale < new.scale <= FINE_DECIMAL.scale:
+        return True  # A sum has all 38 digits, and gives some up for the places. Reading a value that needs them fails.
     return bool(new != JSON and merged(old, new) == new)
