@@ -95,7 +95,8 @@ class Digits(NamedTuple):
         return cls(max(count - places, 0), max(places, 0), count > FLOAT_DIGITS and places > 9, not is_float)
 
     def merged(self, other: Digits) -> Digits:
-        return self._make(map(max, self, other))
+        whole, places = max(self.whole, other.whole), max(self.places, other.places)
+        return Digits(whole, places, self.has_float or other.has_float, self.exceeds_float or other.exceeds_float)
 
 
 class ColumnValues:

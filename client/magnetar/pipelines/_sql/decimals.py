@@ -317,7 +317,7 @@ def _divided(node: Node, operands: Sequence[Node], places: Sequence[int]) -> Nod
         whole = _quotient(expression(f"{a} - r", **parts, r=rest), operands[1], max(places), places[1])
         return rest if name == "fmod" else whole
     if name in _DIVISIONS:
-        return _quotient(*operands, *places)
+        return _quotient(operands[0], operands[1], *places)
     prefix = "list_" * (name == "list_avg")
     return _quotient(call(f"{prefix}sum", "a"), call(f"{prefix}count", "a"), places[0], 0)
 
