@@ -579,10 +579,12 @@ def test_an_operator_looks_at_messages_and_skips_some(cluster: Any) -> None:
     assert cluster.call("subscriptions", "locate", "letters").is_refused(2, "a message id must look like")
     skipped = ("subscriptions", "skip", "letters", "s", "--id", found[0]["id"])
     assert asked(cluster, *skipped, "--dry-run") == {
-        "topic": "letters", "subscription": "s", "messages": 1, "dry_run": True,
+        "topic": "letters", "subscription": "s", "messages": 1, "waiting": 1, "running": 0, "finished": 0,
+        "dry_run": True,
     }  # fmt: skip
     assert re.fullmatch(
-        "skipped 1 message of s\nto undo this, run: magnetar topics restore .*\n", cluster.call(*skipped).err
+        r"skipped 1 message of s \(1 waiting\)\nto undo this, run: magnetar topics restore .*\n",
+        cluster.call(*skipped).err,
     )
     assert consumed(cluster, "letters", "--count", 1) == ["c"]
     assert cluster.call("subscriptions", "skip", "letters", "s").is_refused(2, "--count", "--until", "--id")

@@ -51,6 +51,19 @@ async def test_leases_count_as_outstanding_at_every_gateway(start_gateway, subsc
     await pull_exactly(second, 1)
 
 
+@pytest.mark.parametrize("ending", ["ack", "nack", "expiry"])
+async def test_a_skipped_message_keeps_its_place_until_its_worker_is_done(gateway, subscriptions, topic, ending):
+    await subscriptions.limit(topic, "work", concurrency=2)  # Each shard has one place.
+    for number in range(2):
+        await gateway.publish(f'{{"n": {number}}}', key="ann")
+    [held] = await gateway.pull(visibility_timeout=2 if ending == "expiry" else 600)
+    assert (await subscriptions.skip(topic, "work", id=held["id"])).state == "running"
+    if ending != "expiry":
+        assert await gateway.pull(wait=0.2) == []
+        await gateway.on_queue(ending, held)
+    assert numbers_in(await gateway.pull()) == [1]
+
+
 async def test_a_caller_that_polls_gets_its_messages_at_a_low_rate(gateway, subscriptions, topic):
     await subscriptions.limit(topic, "work", rate="1/s")
     await gateway.publish_numbers(range(40))

@@ -43,8 +43,8 @@ async def test_a_queue_is_created_counted_and_purged(gateway):
     [in_flight] = await gateway.pull()
     assert await backlog(gateway) == {"backlog": 3, "scheduled": 2}
     assert refusal(await gateway.on_queue("purge", subscription="mistyped", scheduled="true"))[0] == 404
-    assert ok(await gateway.on_queue("purge")) == {"backlog": 3, "scheduled": 0}
-    assert ok(await gateway.on_queue("purge", scheduled="true")) == {"backlog": 0, "scheduled": 2}
+    assert ok(await gateway.on_queue("purge")) == {"backlog": 3, "scheduled": 0, "running": 1}
+    assert ok(await gateway.on_queue("purge", scheduled="true")) == {"backlog": 0, "scheduled": 2, "running": 0}
     assert await backlog(gateway) == {"backlog": 0, "scheduled": 0}
     assert refusal(await gateway.on_queue("nack", in_flight)) == (409, "not_held")
     assert numbers_in(await gateway.pull(subscription="other", max_messages=9)) == [0, 1, 2]
@@ -124,7 +124,7 @@ async def test_grpc_has_the_same_operations(gateway, client, topic):
     assert (await stream.read()).acknowledged == [message.receipt]
     await finish(stream)
     assert [one.properties["dead-letter.reason"] for one in await dead_letters(client, topic)] == ["invalid"]
-    assert await call(gateway, "Purge", subscription="work", scheduled=True) == pb.PurgeResponse(scheduled=1)
+    assert await call(gateway, "Purge", subscription="work", scheduled=True) == pb.PurgeResponse(scheduled=1, running=0)
 
 
 async def test_a_message_that_becomes_due_during_the_count_is_counted(gateway, client, monkeypatch):

@@ -102,7 +102,7 @@ if TYPE_CHECKING:
         SubscriptionMatches,
         TopicUsage,
     )
-    from magnetar.client._admin.peek import PeekedMessage
+    from magnetar.client._admin.peek import PeekedMessage, SkipResult
     from magnetar.client._admin.policies import PolicyDescription
     from magnetar.client._admin.ports import CheckedPort, PortCheck
     from magnetar.client._admin.rebalance_results import (
@@ -294,6 +294,7 @@ __all__ = [
     "ShardDescription",
     "ShardPosition",
     "ShardTraffic",
+    "SkipResult",
     "SlotBacklog",
     "Start",
     "StreamConsumer",

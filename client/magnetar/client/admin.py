@@ -26,7 +26,7 @@ from magnetar.client._admin.overview import (
     cluster_usage,
     subscription_matches,
 )
-from magnetar.client._admin.peek import MessageState, PeekedMessage, peeked_messages, state_code
+from magnetar.client._admin.peek import MessageState, PeekedMessage, SkipResult, peeked_messages, state_code
 from magnetar.client._admin.policies import PolicyCalls, PolicyDescription, PolicyValues
 from magnetar.client._admin.ports import PortCheck, port_check, try_client_ports, try_relays
 from magnetar.client._admin.results import (
@@ -678,11 +678,12 @@ class Subscriptions(GroupOffsetCalls, ControlCalls):
         until: datetime | str | None = None,
         id: MessageId | str | None = None,
         dry_run: bool = False,
-    ) -> int:
+    ) -> SkipResult:
         """Acknowledges messages so that no consumer has to process them. The change is stored when the call returns.
 
-        Pass exactly one of `count`, `until` and `id`. A consumer that has already received some of the messages may
-        still process them.
+        Pass exactly one of `count`, `until` and `id`. If a queue worker is handling one of the messages, its `async
+        def` handler is cancelled, and a thread can ask `message.skipped`. Other consumers may still process what they
+        have received.
 
         Args:
             topic: The topic name.
@@ -694,7 +695,7 @@ class Subscriptions(GroupOffsetCalls, ControlCalls):
             dry_run: If true, nothing is changed.
 
         Returns:
-            The number of skipped messages.
+            The number of skipped messages. With `id`, its `state` is "waiting", "running" or "finished".
         """
         return (await self._skip(topic, subscription, count, until, id, dry_run=dry_run, needs_ranges=False))[0]
 
@@ -708,7 +709,7 @@ class Subscriptions(GroupOffsetCalls, ControlCalls):
         *,
         dry_run: bool,
         needs_ranges: bool = True,
-    ) -> tuple[int, Sequence[admin_pb2.OffsetRange]]:
+    ) -> tuple[SkipResult, Sequence[admin_pb2.OffsetRange]]:
         """Also returns the requested ranges. Those of the response would lack what an earlier attempt has skipped."""
         name = subscription if subscription == LINK else checked_name("subscription", subscription)
         request = admin_pb2.SkipMessagesRequest(topic=full_topic(topic), subscription=name, dry_run=dry_run)
@@ -726,12 +727,12 @@ class Subscriptions(GroupOffsetCalls, ControlCalls):
             request.dry_run = True
             planned = await self._ask("SkipMessages", request, admin_pb2.SkipMessagesResponse)
             if not planned.messages:
-                return 0, ()
+                return SkipResult._of(planned), ()
             request.ClearField("what")
             request.ranges.extend(planned.ranges)
             request.dry_run = False
         skipped = await self._call("SkipMessages", request, admin_pb2.SkipMessagesResponse)
-        return skipped.messages, request.ranges if id is None and not dry_run else skipped.ranges
+        return SkipResult._of(skipped), request.ranges if id is None and not dry_run else skipped.ranges
 
     async def seek(
         self, topic: str, subscription: str, position: Position, *, dry_run: bool = False

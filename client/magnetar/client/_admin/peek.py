@@ -1,9 +1,9 @@
-"""The unacknowledged messages of a subscription, as returned by `client.admin.subscriptions.peek`."""
+"""The unacknowledged messages of a subscription, as `client.admin.subscriptions.peek` and `skip` report them."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Literal, TypeAlias
+from typing import Literal, Self, TypeAlias
 
 from magnetar.client.errors import InvalidArgument
 from magnetar.client.message import Message, from_microseconds, unpickled
@@ -36,6 +36,42 @@ class PeekedMessage:
     state: MessageState
     consumer: str | None
     due: datetime | None
+
+
+class SkipResult(int):
+    """The number of skipped messages, with what the selected messages were doing.
+
+    The attributes are None if a broker before 0.7.0 has handled the request.
+
+    Attributes:
+        waiting: How many had not reached a handler.
+        running: How many a handler had, including earlier skipped ones whose handlers have not ended. A dry run does
+            not ask the consumers, so it also counts the messages in their buffers.
+        finished: How many were already handled. With `id`, that includes a message that was skipped earlier.
+    """
+
+    waiting: int | None = None
+    running: int | None = None
+    finished: int | None = None
+
+    @classmethod
+    def _of(cls, response: admin_pb2.SkipMessagesResponse) -> Self:
+        result, states = cls(response.messages), response.states
+        if response.HasField("states"):
+            result.waiting, result.running, result.finished = states.waiting, states.running, states.finished
+        return result
+
+    @property
+    def state(self) -> Literal["waiting", "running", "finished"] | None:
+        """The state of the one message that `id` has selected. None if the messages had several states."""
+        match bool(self.waiting), bool(self.running), bool(self.finished):
+            case True, False, False:
+                return "waiting"
+            case False, True, False:
+                return "running"
+            case False, False, True:
+                return "finished"
+        return None
 
 
 def state_code(state: str | None) -> admin_pb2.DeliveryState:

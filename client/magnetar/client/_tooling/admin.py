@@ -8,7 +8,7 @@ from magnetar.client._admin.archives import checked_number, location_of
 from magnetar.client._admin.definitions.policy_changes import PolicyChange
 from magnetar.client._admin.definitions.steps import cause_of_drop
 from magnetar.client._admin.definitions.syntax import FILE_BYTES_MAX
-from magnetar.client._admin.peek import MessageState, peeked_messages
+from magnetar.client._admin.peek import MessageState, SkipResult, peeked_messages
 from magnetar.client._admin.policies import PolicyValues
 from magnetar.client._admin.rebalance_results import THROTTLE_DEFAULT
 from magnetar.client._admin.undo.topics import (
@@ -97,20 +97,20 @@ async def skip_messages(
     id: MessageId | str | None,
     *,
     dry_run: bool,
-) -> tuple[int, Sequence[OffsetRange]]:
+) -> tuple[SkipResult, Sequence[OffsetRange]]:
     """Like `admin.subscriptions.skip`, but also returns the ranges of offsets that the call selected."""
     return await client.admin.subscriptions._skip(topic, subscription, count, until, id, dry_run=dry_run)
 
 
 async def skip_ranges(
     client: Client, topic: str, subscription: str, ranges: Iterable[tuple[int, int, int]]
-) -> tuple[int, Sequence[OffsetRange]]:
+) -> tuple[SkipResult, Sequence[OffsetRange]]:
     """Like `skip_messages`, for the ranges of a dry run. Each has a shard, a first offset and an end offset."""
     request = SkipMessagesRequest(topic=full_topic(topic), subscription=subscription)
     for shard, first, end in ranges:
         request.ranges.add(shard_id=shard, first_offset=first, end_offset=end)
     skipped = await client.admin.subscriptions._call("SkipMessages", request, SkipMessagesResponse)
-    return skipped.messages, skipped.ranges
+    return SkipResult._of(skipped), skipped.ranges
 
 
 async def unacknowledged(client: Client, topic: str, subscription: str) -> AsyncGenerator[Message]:

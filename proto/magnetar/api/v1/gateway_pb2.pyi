@@ -276,9 +276,11 @@ class PurgeRequest(_message.Message):
     def __init__(self, topic: _Optional[str] = ..., subscription: _Optional[str] = ..., scheduled: bool = ...) -> None: ...
 
 class PurgeResponse(_message.Message):
-    __slots__ = ("backlog", "scheduled")
+    __slots__ = ("backlog", "scheduled", "running")
     BACKLOG_FIELD_NUMBER: _ClassVar[int]
     SCHEDULED_FIELD_NUMBER: _ClassVar[int]
+    RUNNING_FIELD_NUMBER: _ClassVar[int]
     backlog: int
     scheduled: int
-    def __init__(self, backlog: _Optional[int] = ..., scheduled: _Optional[int] = ...) -> None: ...
+    running: int
+    def __init__(self, backlog: _Optional[int] = ..., scheduled: _Optional[int] = ..., running: _Optional[int] = ...) -> None: ...

@@ -15,6 +15,7 @@ from magnetar.console.widgets.page import Cell, Section, command, number, short,
 from magnetar.rpc.offset_ranges import parsed_ranges, ranges_text
 from magnetar.text.format import number_of
 from magnetar.text.position import HINT, message_id, parse_position, parse_time
+from magnetar.text.skips import skipped_text
 from magnetar.text.undo import DELETION_SCOPE, FILTER_SCOPE, seek_scope, skip_scope
 from magnetar.wire.filters import covers, filter_of, filter_text, parse_filter
 
@@ -89,7 +90,7 @@ async def _skip(client: Client, topic: str, name: str, values: Values, dry_run: 
         skipped, ranges = await skip_ranges(client, topic, name, parsed_ranges(values.get("ranges", "")))
     option = ("--count", str(count)) if count else ("--id", id) if id else ("--until", until)
     return Outcome(
-        f"{name} {'would skip' if dry_run else 'has skipped'} {number_of(skipped, 'message')}",
+        f"{name} {'would skip' if dry_run else 'has skipped'} {skipped_text(skipped, '', dry_run=dry_run)}",
         f"Skip {number_of(skipped, 'message')}" if skipped else "",
         command=command("subscriptions", "skip", short(topic), name, *option),
         chosen={"ranges": ranges_text(ranges)},

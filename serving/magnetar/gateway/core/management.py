@@ -33,6 +33,14 @@ class Counts(NamedTuple):
     scheduled: int
 
 
+class Purged(NamedTuple):
+    """Like `Counts`, for removed messages. `running` is the part of `backlog` that workers had, or None if unknown."""
+
+    backlog: int
+    scheduled: int
+    running: int | None
+
+
 class Management:
     """Every operation can be repeated."""
 
@@ -88,7 +96,7 @@ class Management:
             raise ClusterUnavailable("the owner of a shard does not respond, so its messages are unknown: try again")
         return Counts(found.backlog_messages, schedule.backlog_messages if schedule else 0)
 
-    async def purge(self, subscription: Subscription, *, with_scheduled: bool) -> Counts:
+    async def purge(self, subscription: Subscription, *, with_scheduled: bool) -> Purged:
         """Acknowledges all messages of a subscription, and returns how many there were."""
         token, topic, name = subscription
         scheduled = 0
@@ -99,7 +107,8 @@ class Management:
                 await skip(topic, name, count=1, dry_run=True)  # A mistyped subscription must not cancel anything.
                 with suppress(TopicNotFound, SubscriptionNotFound):
                     scheduled = await skip(schedule_of(topic), SCHEDULE_SUBSCRIPTION, until=_AFTER_ALL_MESSAGES)
-            return Counts(await skip(topic, name, until=_AFTER_ALL_MESSAGES), scheduled)
+            skipped = await skip(topic, name, until=_AFTER_ALL_MESSAGES)
+            return Purged(int(skipped), int(scheduled), skipped.running)
 
 
 async def _summary(client: Client, topic: str, name: str, *, open_only: bool = False) -> SubscriptionSummary | None:

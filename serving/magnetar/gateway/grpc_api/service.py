@@ -142,7 +142,7 @@ class _Service:
         async with self._call("purge", context) as (token, _):
             request = parse(pb.PurgeRequest, data)
             counts = await self._gateway.management.purge(_named(token, request), with_scheduled=request.scheduled)
-        return pb.PurgeResponse(backlog=counts.backlog, scheduled=counts.scheduled).SerializeToString()
+        return pb.PurgeResponse(**counts._asdict()).SerializeToString()
 
     @asynccontextmanager
     async def _call(self, operation: str, context: Any) -> AsyncIterator[tuple[str, Mapping[str, str]]]:

@@ -226,7 +226,7 @@ async def purge(exchange: Exchange, values: Values) -> None:
     purged = await exchange.gateway.management.purge(
         _subscription(exchange, values), with_scheduled=values["scheduled"]
     )
-    await exchange.respond_json(purged._asdict())
+    await exchange.respond_json({name: count for name, count in purged._asdict().items() if count is not None})
 
 
 async def _no_body(exchange: Exchange) -> None:

@@ -93,6 +93,7 @@ SCHEMAS = {
         "backlog scheduled",
         backlog={"type": "integer", "description": "Unacknowledged messages, including those in flight."},
         scheduled={"type": "integer", "description": "Messages of the topic that are not due yet."},
+        running={"type": "integer", "description": "After a purge: how many of the messages workers had received."},
     ),
     "Page": _object(
         "messages position at_end",

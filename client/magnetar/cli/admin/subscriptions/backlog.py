@@ -21,14 +21,15 @@ from magnetar.cli.framework.command import (
     TopicArgument,
     run_with_client,
 )
-from magnetar.cli.framework.output import emit_json, emit_table, note, number_of, plain
+from magnetar.cli.framework.output import emit_json, emit_table, note, plain
 from magnetar.cli.framework.position import parse_position
 from magnetar.cli.framework.undo_hint import UndoHint
 from magnetar.text.message_json import described
+from magnetar.text.skips import skipped_text
 from magnetar.text.undo import skip_scope
 
 if TYPE_CHECKING:
-    from magnetar.client import Client, MessageLocation, PeekedMessage
+    from magnetar.client import Client, MessageLocation, PeekedMessage, SkipResult
     from magnetar.client._tooling.admin import MessageState
 
 SHOWN_MAX = 60
@@ -139,14 +140,14 @@ def skip(
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
-    """Acknowledges messages without delivering them. Consumers may still handle those that they already received."""
+    """Acknowledges messages without delivering them, and tells the Python workers that are handling some of them."""
     if [count, until, id].count(None) != 2:
         raise CommandFailed("select the messages with exactly one of --count, --until and --id", EXIT_USAGE)
     time = None if until is None else _parse_time(until)
 
     undo = UndoHint(topic, dry_run, subscription)
 
-    async def body(client: Client) -> tuple[int, Mapping[str, str]]:
+    async def body(client: Client) -> tuple[SkipResult, Mapping[str, str]]:
         from magnetar.client import MessageId
         from magnetar.client._tooling.admin import skip_messages
 
@@ -157,9 +158,10 @@ def skip(
 
     messages, scope = run_with_client(server, timeout, body)
     if output is Output.json:
-        emit_json({"topic": topic, "subscription": subscription, "messages": messages, "dry_run": dry_run})
+        states = {"waiting": messages.waiting, "running": messages.running, "finished": messages.finished}
+        emit_json({"topic": topic, "subscription": subscription, "messages": messages, **states, "dry_run": dry_run})
     else:
-        note(f"{'would skip' if dry_run else 'skipped'} {number_of(messages, 'message')} of {subscription}")
+        note(f"{'would skip' if dry_run else 'skipped'} {skipped_text(messages, subscription, dry_run=dry_run)}")
     if messages:
         undo.show(scope=scope)
 
