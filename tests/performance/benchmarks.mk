@@ -21,6 +21,9 @@ bench-queues: $(VENV)/.dev ## Compare Python queues and HTTP pulls with the last
 bench-requests: $(VENV)/.dev ## Check that a request takes at most 2.5 times the latency of one job
 	$(BIN)/python tests/performance/request_latency.py
 
+bench-fair: $(VENV)/.dev ## Count the jobs ahead of a small tenant's in a fair queue; RUN=scan times the scan of a backlog, RUN=rates compares throughput
+	$(BIN)/python tests/performance/fair.py $(or $(RUN),ahead)
+
 bench-transactions: $(VENV)/.dev ## Check transactions with real processes; RUN=sum runs them through splits and killed brokers, RUN=ratios compares them with plain sends
 	$(BIN)/python tests/performance/transactions.py $(or $(RUN),sum) --data-dir $(or $(DATA_DIR),.)
 

@@ -918,7 +918,7 @@ def queue_consumer(
         key_ordered=key_ordered,
         redelivery=redelivery,
         has_deadlines=ack_timeout is not None,
-        releases_old=adapts and not key_ordered,
+        releases_old=adapts,
     )
     if not adapts:
         core.bursts.messages_max = min(core.bursts.messages_max, prefetch // 4)

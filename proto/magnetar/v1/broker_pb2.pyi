@@ -675,14 +675,16 @@ class SubscriptionOpened(_message.Message):
     def __init__(self, handle: _Optional[int] = ..., next_offset: _Optional[int] = ..., end_offset: _Optional[int] = ..., active: bool = ..., cursor_epoch: _Optional[int] = ..., layout_epoch: _Optional[int] = ..., seeks: _Optional[int] = ..., subscription_id: _Optional[int] = ..., positions: _Optional[int] = ..., is_new: bool = ..., start_offset: _Optional[int] = ..., compacted_to: _Optional[int] = ..., merged_at: _Optional[int] = ..., superseded: _Optional[_Iterable[int]] = ..., uncertain_below: _Optional[int] = ..., uncompared_us: _Optional[int] = ..., key_ordered: bool = ..., other_filter: _Optional[_Union[OtherFilter, _Mapping]] = ..., mode: _Optional[_Union[DeliveryMode, _Mapping]] = ..., selects_key: bool = ...) -> None: ...
 
 class DeliveryMode(_message.Message):
-    __slots__ = ("is_paused", "is_limited", "has_rate")
+    __slots__ = ("is_paused", "is_limited", "has_rate", "is_fair")
     IS_PAUSED_FIELD_NUMBER: _ClassVar[int]
     IS_LIMITED_FIELD_NUMBER: _ClassVar[int]
     HAS_RATE_FIELD_NUMBER: _ClassVar[int]
+    IS_FAIR_FIELD_NUMBER: _ClassVar[int]
     is_paused: bool
     is_limited: bool
     has_rate: bool
-    def __init__(self, is_paused: bool = ..., is_limited: bool = ..., has_rate: bool = ...) -> None: ...
+    is_fair: bool
+    def __init__(self, is_paused: bool = ..., is_limited: bool = ..., has_rate: bool = ..., is_fair: bool = ...) -> None: ...
 
 class OtherFilter(_message.Message):
     __slots__ = ("where",)

@@ -71,3 +71,26 @@ async def test_a_failover_subscription_has_no_concurrency(pulsar_client, native)
     await asyncio.to_thread(subscribe, pulsar_client, Type.Failover)
     with pytest.raises(OperationRefused, match="only a queue"):
         await native.admin.subscriptions.limit("t", "s", concurrency=1)
+
+
+@pytest.mark.parametrize("kind", [Type.Shared, Type.KeyShared])
+async def test_its_keys_take_turns_within_the_limit_per_key(pulsar_client, native, kind):
+    consumer = await asyncio.to_thread(subscribe, pulsar_client, kind)
+    await native.admin.subscriptions.limit("t", "s", per_key=2)
+    await asyncio.to_thread(publish, pulsar_client, range(21), 1, lambda number: "large" if number < 20 else "small")
+    messages = await asyncio.to_thread(take, consumer, 3)
+    assert sorted(numbers(messages)) == [0, 1, 20]
+    assert await is_silent(consumer)
+    await asyncio.to_thread(consumer.acknowledge, messages[0])
+    assert numbers(await asyncio.to_thread(take, consumer, 1)) == [2]
+
+
+async def test_a_busy_key_shared_consumer_keeps_its_keys(pulsar_client):
+    busy = await asyncio.to_thread(subscribe, pulsar_client, Type.KeyShared, receiver_queue_size=1)
+    idle = await asyncio.to_thread(subscribe, pulsar_client, Type.KeyShared)
+    await asyncio.to_thread(publish, pulsar_client, range(40), 1, str)
+    taken = 0
+    while not await is_silent(idle):
+        taken += 1
+    assert taken < 35
+    await asyncio.to_thread(take, busy, 40 - taken)

@@ -3,14 +3,13 @@
 A consumer buffers as many messages as it handles in a second. If it slows down, these messages would wait while other
 consumers are idle. All buffered messages are therefore released, which does not count as a delivery attempt:
 
-- Within a second, if the application has become too slow for a large buffer.
+- Within a second, if the application has become too slow for a large buffer, or if no handler of a worker is free.
 - Otherwise once a message has waited for RETURNED_AFTER_S.
 
 The consumer then stops prefetching and requests messages only when the application waits for one, so that messages do
 not circulate between busy consumers.
 
-Key-ordered consumers never release their buffer in this way, because releasing messages could reorder them relative to
-later messages of the same key that are still in flight.
+A key-ordered consumer also releases the later messages of the same keys that were in flight (see `nacks.py`).
 """
 
 import asyncio

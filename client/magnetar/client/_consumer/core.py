@@ -96,6 +96,8 @@ class ConsumerCore(ConsumerStatus, ABC):
         self.pauses = PauseRequests(self._pause_topics)
         self.stop_at_end = stop_at_end
         self.taken_at_once = 1
+        self.handlers = 0
+        """The total concurrency of the workers (`QueueConsumer.run`) that are running."""
         self.slot_messages_max = 0
         self.end_block: Callable[[Message, BaseException | None], None] | None = None
         self.receive_queue = receive_queue
@@ -398,6 +400,11 @@ class ConsumerCore(ConsumerStatus, ABC):
             or (self.buffer_watch is not None and self.buffer_watch.is_on_demand)
         )
 
+    def withdraws_credit(self, fetcher: ShardFetcher) -> bool:
+        if self.wants_nothing:
+            return self.key_ordered and not (self.stopped.is_set() or self._is_paused)
+        return self.demand is not None and not self.demand.wants(fetcher)
+
     def limits_changed(self) -> None:
         is_limited = any(fetcher.is_limited for fetcher in self._queue_fetchers())
         if is_limited == (self.demand is not None):
@@ -422,10 +429,6 @@ class ConsumerCore(ConsumerStatus, ABC):
 
     def keep_key_order(self) -> None:
         self.key_ordered = True
-        if self.buffer_watch is not None:
-            self.buffer_watch.stop()
-            self.buffer_watch = None
-            self._wake_fetchers()
 
     def _wake_fetchers(self) -> None:
         for fetcher in self.all_fetchers:
@@ -437,7 +440,7 @@ class ConsumerCore(ConsumerStatus, ABC):
         return dropped
 
     def _smallest_buffer(self) -> int:
-        return len(self.all_fetchers) * self.taken_at_once
+        return 0 if self.handlers else len(self.all_fetchers) * self.taken_at_once
 
     def _release_buffered(self) -> None:
         for batch in self.receive_queue.drop_all():

@@ -115,6 +115,7 @@ class WorkerTask:
         self._core = core
         self._handle = handle
         self._is_async = is_async(handle)
+        self._concurrency = concurrency
         self._grace_s = grace_s
         self._has_reported_returned = False
         self._workload: Workload[Message] = Workload(concurrency, lambda message: len(message.payload))
@@ -192,6 +193,7 @@ class WorkerTask:
         self._inbox = self._core.bursts.inbox
         self._loop_thread = get_ident()
         self._call_soon = partial(self._inbox.loop.call_soon, context=self._context)
+        self._core.handlers += self._concurrency
         self._core.behind.append(self._waiting_behind)
         self._core.all_behind.append(self._waiting_in_topic)
         self._core.on_overdue.append(self._cancel_overdue)
@@ -200,6 +202,7 @@ class WorkerTask:
             try:
                 await self._take_until_stopped()
             finally:
+                self._core.handlers -= self._concurrency
                 self._core.behind.remove(self._waiting_behind)
                 self._core.all_behind.remove(self._waiting_in_topic)
                 with self._lock:

@@ -414,6 +414,10 @@ class CreditBudget:
         return granted
 
 
+FAIR_BUFFER_MIN = 4
+"""How many messages of a single key a consumer of a fair queue buffers. A worker buffers one for each handler."""
+
+
 class AdaptiveBudget(CreditBudget):
     """A credit budget that buffers about as many messages as the application takes in one second.
 
@@ -423,14 +427,31 @@ class AdaptiveBudget(CreditBudget):
     The budget never falls below the number of messages that the application takes at a time. Consider an application
     that needs two seconds for each `receive_batch` result, whatever its size. In one second it takes only half of what
     is buffered. Without the lower bound, the budget would keep halving until each result had one message.
+
+    In a fair queue, the budget is also at most about one and a half rounds of the keys that have a backlog, because a
+    new key waits behind the whole buffer.
     """
 
-    __slots__ = ("_granted_s", "_messages_max")
+    __slots__ = ("_granted_s", "_messages_max", "_rotation_max", "_seen", "_seen_slots")
 
     def __init__(self, messages_max: int, bytes_: int) -> None:
         super().__init__(1, bytes_)
-        self._messages_max = messages_max
+        self._messages_max = self._rotation_max = messages_max
         self._granted_s = 0.0
+        self._seen = 0
+        self._seen_slots: set[int] = set()
+
+    def follow_rotation(self, slots: Sequence[int], handlers: int) -> None:
+        """Counts the keys of a delivery. `slots` is empty unless the queue is fair, and `handlers` is 0 if unknown."""
+        if not slots:
+            self._rotation_max = self._messages_max
+            return
+        self._seen += len(slots)
+        self._seen_slots.update(slots)
+        if self._seen >= min(self.messages, self._rotation_max):
+            self._rotation_max = max(handlers or FAIR_BUFFER_MIN, ceil(1.5 * len(self._seen_slots)))
+            self._seen = 0
+            self._seen_slots.clear()
 
     def start_over(self, at_once: int = 1) -> tuple[int, int]:
         self.messages = min(at_once, self._messages_max)
@@ -442,7 +463,7 @@ class AdaptiveBudget(CreditBudget):
             return freed
         in_a_second = ceil(freed[0] / max(now_s - self._granted_s, 1e-6))
         self._granted_s = now_s
-        wanted = max(1, min(max(at_once, min(in_a_second, 2 * self.messages)), self._messages_max))
+        wanted = max(1, min(max(at_once, min(in_a_second, 2 * self.messages, self._rotation_max)), self._messages_max))
         messages = max(0, freed[0] + wanted - self.messages)
         self.messages += messages - freed[0]
         return messages, freed[1]

@@ -96,12 +96,16 @@ class QueueFetcher(SubscriptionFetcher):
 
     @property
     def _expects_deliveries(self) -> bool:
-        return super()._expects_deliveries and not (self._mode.is_paused or self._mode.is_limited)
+        return super()._expects_deliveries and not (self._mode.is_paused or self._buffers_little)
 
     @property
     def _slot_limit(self) -> int:
-        # Messages that wait in a worker behind others of their key would hold places, and later start in a burst.
-        return min(self._core.slot_messages_max, 1) if self._mode.is_limited else self._core.slot_messages_max
+        # Messages that wait in a worker behind others of their key would hold places, and later start out of turn.
+        return min(self._core.slot_messages_max, 1) if self._buffers_little else self._core.slot_messages_max
+
+    @property
+    def _buffers_little(self) -> bool:
+        return self._mode.is_limited or self._mode.is_fair
 
     # --- calls from the application ---
 
@@ -380,7 +384,7 @@ class QueueFetcher(SubscriptionFetcher):
 
     def _follow_mode(self, mode: broker_pb2.DeliveryMode) -> None:
         """Empties the buffer at a pause, and when limits begin or end. The broker sends this after its deliveries."""
-        limits_change = mode.is_limited != self._mode.is_limited
+        limits_change = (mode.is_limited, mode.is_fair) != (self._mode.is_limited, self._mode.is_fair)
         if mode.is_paused or limits_change:
             self.release_buffered()
             self._core.release_unstarted(self.topic)
@@ -390,7 +394,7 @@ class QueueFetcher(SubscriptionFetcher):
         if not limits_change:
             return
         if not self._adapts:  # With limits, a large fixed prefetch would be delivered and released again for each job.
-            budget = AdaptiveBudget if mode.is_limited else CreditBudget
+            budget = AdaptiveBudget if self._buffers_little else CreditBudget
             self._credits, self._has_other_budget = budget(self._prefetch, self._credits.bytes), True
         self._core.limits_changed()
         self.wake()
@@ -407,6 +411,8 @@ class QueueFetcher(SubscriptionFetcher):
             del self._skipped[offset]  # The shard's former owner failed before it had stored the skip.
         if excused := delivery.excused:
             batch.excused = dict(zip(excused[::2], excused[1::2], strict=False))
+        if isinstance(self._credits, AdaptiveBudget):
+            self._credits.follow_rotation(batch.slots if self._mode.is_fair else (), self._core.handlers)
         self._buffer(batch, delivery)
 
     def _buffer(self, batch: MessageBatch, delivery: broker_pb2.Delivery) -> None:

@@ -64,6 +64,7 @@ class FetcherCore(Protocol):
     redelivery: Backoff
     receivers: Receivers
     stop_at_end: bool
+    handlers: int
     slot_messages_max: int
     """How many messages of one slot the broker may deliver before they are acknowledged, or 0 for no limit."""
     taken_at_once: int
@@ -111,6 +112,9 @@ class FetcherCore(Protocol):
 
     def skipped(self, fetcher: ShardFetcher, offsets: Set[int]) -> None:
         """Has workers cancel the handlers of these messages, and release those that they have not started."""
+
+    def withdraws_credit(self, fetcher: ShardFetcher) -> bool:
+        """Returns whether the fetcher should have no credit, but keep its keys, because the application is busy."""
 
     def drop_buffered(self, fetcher: ShardFetcher) -> None:
         """Drops the fetcher's messages that the application has not received."""
@@ -513,14 +517,14 @@ class ShardFetcher(ShardLink[ConsumeStream]):
         return self._fill_more(request)
 
     def _fill_credit(self, request: broker_pb2.ConsumeRequest) -> None:
-        if self._core.wants_nothing:
-            if not self._is_stopped and self._understands_stop:
-                self._is_stopped = True
-                request.credits.add(handle=self._number, stop=True)
-        elif (demand := self._core.demand) is not None and not demand.wants(self):
+        if self._core.withdraws_credit(self):
             if not (self._has_withdrawn or self._is_without_credit):
                 request.credits.add(handle=self._number, withdraw=True)
             self._has_withdrawn = True
+        elif self._core.wants_nothing:
+            if not self._is_stopped and self._understands_stop:
+                self._is_stopped = True
+                request.credits.add(handle=self._number, stop=True)
         elif self._may_read():
             at_once = self._core.taken_at_once
             if self._is_stopped or self._has_withdrawn:

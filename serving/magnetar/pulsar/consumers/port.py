@@ -107,6 +107,7 @@ class PulsarPort:
         closers_at(source.shard)[self] = partial(self._on_ended, self)
         if source.subscription is not None:
             source.subscription.prioritize(self, max(0, self.priority))
+            source.subscription.pin(self)  # Applications of Key_Shared subscriptions keep state by key.
         source.keep_whole(lambda batch: is_send(batch.data))
         source.credit(self.permits, CREDIT_BYTES_MAX // 2)  # Only the socket limits the bytes.
         self._elect()

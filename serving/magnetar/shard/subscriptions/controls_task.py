@@ -144,7 +144,7 @@ class ControlsTask:
         controls, gate, now_us = self._record.controls, self._gate, self._log.time_us()
         gate.is_paused = controls.is_paused(now_us)
         gate.set_portion(portion_of(controls.rate_per_s))
-        gate.places = None
+        gate.is_fair, gate.per_key, gate.places = controls.is_fair, controls.per_key, None
         if controls.concurrency:
             gate.places = places_of(self._log.shard_id, self._layout, self._record, self._followed.records)
         if self._pause_timer is not None:

@@ -18,8 +18,11 @@ from magnetar.metadata.model.records import (
     SubscriptionType,
 )
 from magnetar.node.rpc import RpcError, invalid_argument, unavailable
+from magnetar.shard.dispatch.by_slot import SlotDispatch
 from magnetar.shard.dispatch.dispatcher import Deliver, Notice
+from magnetar.shard.dispatch.fair import FairDispatch
 from magnetar.shard.dispatch.flow import CONSUMER_UNACKED_MAX
+from magnetar.shard.dispatch.gate import Gate
 from magnetar.shard.dispatch.key_ordered import KeyOrderedDispatch
 from magnetar.shard.dispatch.leases import FINAL_ACTIONS, LeaseAction, LeaseRequest, was_delivered
 from magnetar.shard.dispatch.offset_set import indices
@@ -108,9 +111,12 @@ class QueueSubscription(Subscription):
     def _new_queue(self, key_ordered: bool, replaced: QueueDispatch | None = None) -> QueueDispatch:
         """Creates a dispatcher that starts at the cursor's ack floor."""
         core: QueueDispatch
-        if key_ordered:
-            shard = self._log.record
-            core = KeyOrderedDispatch(self._cursor, shard.first_slot, shard.last_slot)
+        shard, gate = self._log.record, None if replaced is None else replaced.gate
+        if key_ordered or (gate is not None and gate.is_fair):
+            kind = KeyOrderedDispatch if key_ordered else FairDispatch
+            core = kind(self._cursor, shard.first_slot, shard.last_slot)
+            if gate is not None:
+                core.set_fair(gate.is_fair, gate.per_key)
         else:
             core = QueueDispatch(self._cursor)
         core.on_acked_elsewhere, core.skipped_pending = self._acked_elsewhere, self._jobs
@@ -119,6 +125,24 @@ class QueueSubscription(Subscription):
             core.bar(replaced.barred)
             core.is_consumed, core.gate = replaced.is_consumed, replaced.gate
         return core
+
+    def set_gate(self, gate: Gate | None) -> None:
+        super().set_gate(gate)
+        former, waited = self._core, self._waits_for_ancestors
+        is_fair, per_key = (False, 0) if gate is None else (gate.is_fair, gate.per_key)
+        if not self._keeps_order and is_fair != isinstance(former, FairDispatch):
+            self._core = self._task.core = self._new_queue(key_ordered=False, replaced=former)
+            self._core.adopt(former)
+            self._follow_holds()
+        elif isinstance(former, SlotDispatch):
+            former.set_fair(is_fair, per_key)
+        if self._ports and self._waits_for_ancestors and not waited:
+            self._start_delivering()
+
+    def _start_delivering(self) -> None:
+        super()._start_delivering()
+        if self._on_consumed is not None and self._waits_for_ancestors:
+            self._on_consumed()
 
     # --- consumers ---
 
@@ -161,8 +185,6 @@ class QueueSubscription(Subscription):
         self._review_grace()
         self._announce_count()
         self._start_delivering()
-        if self._on_consumed is not None and self._keeps_order:
-            self._on_consumed()
         return self._finish_attach()
 
     def share_count(self, port: ConsumerPort, former_count: int, listener: Callable[[int], None]) -> None:
@@ -182,7 +204,7 @@ class QueueSubscription(Subscription):
     def _review_grace(self) -> None:
         # Nothing is delivered during the period, so all pending messages are ones that consumers have reported.
         end = self.former_end
-        if not self.in_grace_period or end is None or self.mode.is_limited:
+        if not self.in_grace_period or end is None or self.mode.counts_deliveries:
             return  # Under a limit, a missing consumer may have the place of a skipped message.
         if self._cursor.backlog(end) <= self._core.unacked - len(self._jobs):
             self._grace.end()
@@ -269,9 +291,10 @@ class QueueSubscription(Subscription):
             one.timer.cancel()
             self._core.detach(one.consumer)
         super().close(refused)
-        if isinstance(self._core, KeyOrderedDispatch):
+        if isinstance(self._core, SlotDispatch):
             # Free the dispatcher's per-slot tables now, because a closed subscription is garbage collected late.
             self._core = self._task.core = self._new_queue(key_ordered=False, replaced=self._core)
+            self._follow_holds()
 
     # --- messages ---
 
@@ -406,7 +429,7 @@ class QueueSubscription(Subscription):
                 self._jobs.add(consumer, offsets, outcome if is_connected else None)
                 if is_connected:
                     listener(_ranges_of(offsets))
-        if self.mode.is_limited or self._keeps_order:
+        if self.mode.counts_deliveries or self._keeps_order:
             self._keep_leased_jobs(first, end)
 
     def _keep_leased_jobs(self, first: int, end: int) -> None:
@@ -511,12 +534,20 @@ class QueueSubscription(Subscription):
     def has_ordered_keys(self) -> bool:
         return bool(self._ports) and self._keeps_order
 
+    @property
+    def _waits_for_ancestors(self) -> bool:
+        return isinstance(self._core, SlotDispatch) and self._core.waits_for_ancestors
+
+    @property
+    def reports_slots(self) -> bool:
+        return bool(self._ports) and self._waits_for_ancestors
+
     def limit_slots(self, port: ConsumerPort, messages_max: int) -> None:
         self._core.limit_slots(self._ids[port], messages_max)
         self._task.wake()
 
     def slots_left(self) -> int | None:
-        return self._core.slots_left(self._log.end_offset) if isinstance(self._core, KeyOrderedDispatch) else None
+        return self._core.slots_left(self._log.end_offset) if isinstance(self._core, SlotDispatch) else None
 
 
 def _offsets_of(ranges: Iterable[Range]) -> BitMap64:

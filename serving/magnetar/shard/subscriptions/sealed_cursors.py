@@ -4,9 +4,9 @@ A shard is sealed when a split or merge replaces it. To preserve key order, its 
 before they deliver messages.
 
 1. When a subscription has fully consumed the shard, that is recorded immediately.
-2. For a key-ordered queue, the slots that still have messages are also recorded, so that the shard's descendants can
-   deliver all other slots. The queue is checked at growing intervals. A message that keeps failing for hours therefore
-   costs few writes, and there is no write per message.
+2. For a queue with key order or a limit per key, the slots that still have messages are also recorded, so that the
+   shard's descendants can deliver all other slots. The queue is checked at growing intervals. A message that keeps
+   failing for hours therefore costs few writes, and there is no write per message.
 """
 
 import asyncio
@@ -30,7 +30,7 @@ SLOTS_MAX_S = 10.0
 class DrainProgress(Enum):
     """A subscription's progress in a sealed shard, which determines when it is checked again."""
 
-    SETTLED = "the shard is fully consumed, or no key-ordered consumer needs per-slot progress"
+    SETTLED = "the shard is fully consumed, or no consumer needs per-slot progress"
     UNREAD = "some messages have not been examined, so the remaining slots are unknown"
     LEFT = "messages are left in some slots"
 

@@ -798,7 +798,7 @@ class SubscribedShard:
                 return DrainProgress.SETTLED
             left = 0
             if cursor.floor < self.log.end_offset or (subscription is not None and subscription.has_skipped_jobs):
-                if subscription is None or not subscription.has_ordered_keys:
+                if subscription is None or not subscription.reports_slots:
                     return DrainProgress.SETTLED
                 left = subscription.slots_left() or 0
                 if not left or not with_slots:

@@ -66,6 +66,11 @@ class DeliveryMode(NamedTuple):
     is_paused: bool = False
     is_limited: bool = False
     has_rate: bool = False
+    is_fair: bool = False
+
+    @property
+    def counts_deliveries(self) -> bool:
+        return self.is_limited or self.is_fair
 
 
 UNCONTROLLED = DeliveryMode()
@@ -230,7 +235,7 @@ class Subscription(ABC):
     def _start_delivering(self) -> None:
         self._task.start()
         self._task.wake()
-        if self._lineage is not None and self._keeps_order:
+        if self._lineage is not None and self._waits_for_ancestors:
             self._lineage.start()
 
     def _finish_attach(self, *, active: bool = True) -> Attached:
@@ -335,7 +340,7 @@ class Subscription(ABC):
         mode = (
             UNCONTROLLED
             if gate is None
-            else DeliveryMode(gate.is_paused, gate.places is not None or gate.portion > 0, gate.portion > 0)
+            else DeliveryMode(gate.is_paused, gate.is_limiting, gate.portion > 0, gate.is_fair)
         )
         if mode != self.mode:
             self.mode = mode
@@ -368,6 +373,10 @@ class Subscription(ABC):
     def prioritize(self, port: ConsumerPort, priority: int) -> None:
         """See `Dispatch.prioritize`."""
         self._core.prioritize(self._ids[port], priority)
+
+    def pin(self, port: ConsumerPort) -> None:
+        """See `Dispatch.pin`."""
+        self._core.pin(self._ids[port])
 
     def has_capacity(self, port: ConsumerPort, capacity: bool) -> None:
         """Records that the consumer's outgoing buffer is full or has capacity again."""
@@ -696,24 +705,24 @@ class Subscription(ABC):
         self._follow_layout(layout)
 
     def _follow_layout(self, layout: TopicRecord) -> None:
-        """Passes the layout to the lineage task, unless this is a queue that has never been key-ordered.
+        """Passes the layout to the lineage task, unless this is a queue that has never waited for its ancestors.
 
         Such a queue reads no `Drained` records. Its lineage task would therefore regard every ancestor as unconsumed,
         and would waste memory on a set of blocked slots for each of them.
         """
-        if self._lineage is not None and (self._keeps_order or self._lineage.is_following):
+        if self._lineage is not None and (self._waits_for_ancestors or self._lineage.is_following):
             self._lineage.layout_changed(layout)
 
     def seal(self, on_consumed: Callable[[], None]) -> None:
         """Records that the shard will receive no more messages.
 
         Args:
-            on_consumed: Called when everything is acknowledged, though not necessarily durably. Also called when a
-                key-ordered consumer attaches, because progress in individual slots then matters too.
+            on_consumed: Called when everything is acknowledged, though not necessarily durably. Also called when
+                progress in individual slots begins to matter too (see `reports_slots`).
         """
         self._on_consumed = on_consumed
         self._task.wake()
-        if self.has_ordered_keys:
+        if self.reports_slots:
             on_consumed()
         else:
             self._notice_consumed()
@@ -725,6 +734,11 @@ class Subscription(ABC):
     @property
     def has_ordered_keys(self) -> bool:
         """Whether this is a queue with attached consumers that receive the messages of each key in order."""
+        return False
+
+    @property
+    def reports_slots(self) -> bool:
+        """Whether this is a queue with attached consumers, and its descendants wait for it slot by slot."""
         return False
 
     @property
@@ -751,7 +765,11 @@ class Subscription(ABC):
     @property
     @abstractmethod
     def _keeps_order(self) -> bool:
-        """Whether delivery is ordered, and must therefore wait for the shard's ancestors."""
+        """Whether delivery is ordered."""
+
+    @property
+    def _waits_for_ancestors(self) -> bool:
+        return self._keeps_order
 
     @property
     def is_blocked(self) -> bool:
