@@ -95,6 +95,20 @@ async def test_a_cancelled_handler_keeps_its_place_until_it_ends(broker, client,
         await check_dispatcher(broker, ids[0])
 
 
+@pytest.mark.parametrize("limits_later", [False, True])
+async def test_a_skipped_job_counts_under_the_limit_per_key(broker, client, limits_later):
+    ids, jobs = await fill(client, "ab", **({} if limits_later else {"per_key": 1})), SlowToCancel()
+    async with working(client, jobs), client.producer("jobs") as producer:
+        await jobs.until(0, 1)
+        assert await state(client, ids[0]) == "running"
+        await client.admin.subscriptions.limit(*JOBS, per_key=1)
+        await producer.send_many([b"2", b"3"], keys=["a", "c"])
+        await jobs.until(0, 1, 3)
+        await check_dispatcher(broker, ids[0])
+        jobs.may_end.set()
+        await jobs.until(0, 1, 2, 3)
+
+
 async def test_jobs_in_a_buffer_or_behind_their_key_are_waiting_and_never_start(client):
     ids, jobs = await fill(client, "aabcd"), SlowToCancel()
     async with working(client, jobs, concurrency=2, key_ordered=True, prefetch=10):
