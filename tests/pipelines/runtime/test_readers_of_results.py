@@ -101,7 +101,8 @@ async def test_the_decimals_of_a_function_stay_exact(client, ask):
 def test_the_types_of_results_change_neither_a_known_column_nor_rows_that_do_not_fit():
     results = TopicSchema(results={"price": arrow_type("DECIMAL(9,2)")})
     assert find_columns([b'{"price":null}', b'{"price":1}'], registered=results).types == {"price": "DECIMAL(9,2)"}
-    assert find_columns([b'{"price":0.1}', b'{"price":0.125}'], registered=results).types == {"price": "DOUBLE"}
+    assert find_columns([b'{"price":0.1}', b'{"price":0.125}'], registered=results).types == {"price": "DECIMAL(23,3)"}
+    assert find_columns([b'{"price":0.1}', b'{"price":1e-30}'], registered=results).types == {"price": "DOUBLE"}
     assert find_columns([b'{"price":1}']).with_schema(results).types == {"price": "BIGINT"}
 
 
