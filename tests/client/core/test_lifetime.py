@@ -698,6 +698,7 @@ CALLS: dict[str, Callable[[Any], Any]] = {
     "pause_subscription": lambda consumer: consumer.pause_subscription(1),
     "receive": lambda consumer: consumer.receive(),
     "receive_batch": lambda consumer: consumer.receive_batch(),
+    "request": lambda client: client.request("clicks", b"x", timeout=1),
     "run": lambda queue: queue.run(print),
     "seek": lambda consumer: consumer.seek(EARLIEST),
     "send": lambda producer: producer.send(b"x"),
