@@ -98,3 +98,15 @@ async def test_a_grpc_stream_is_paused_and_limited(gateway, subscriptions, topic
     assert sorted(numbers_in(found)) == list(range(20))
     call.cancel()
     await asyncio.gather(reading, return_exceptions=True)
+
+
+async def test_the_limit_per_key_counts_the_leases_of_every_gateway(start_gateway, client, subscriptions, topic):
+    first, second = await start_gateway(), await start_gateway()
+    await subscriptions.limit(topic, "work", per_key=2)
+    async with client.producer(topic) as producer:
+        await producer.send_many([b"job"] * 31, keys=["large"] * 30 + ["small"])
+    held = await pull_exactly(first, 3)
+    large = [one for one in held if one["key"] == "large"]
+    assert (len(large), await second.pull(wait=0)) == (2, [])
+    ok(await first.on_queue("ack", large[0]))
+    await pull_exactly(second, 1)
