@@ -22,6 +22,7 @@ from array import array
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 from io import BytesIO
 from itertools import accumulate, chain, compress
 from operator import itemgetter
@@ -35,6 +36,7 @@ EVENT_TIMES = 4
 _PREFIX_SIZE = 4
 _TYPECODES = {1: "B", 2: "H", 4: "I"}
 _EVENT_TIME_SIZE = 8
+_CACHED_NAMES_MAX = 128
 _TEMPLATE_USES_MIN = 8
 """Creating a template for properties pays only if this many messages have properties of that size."""
 
@@ -252,20 +254,23 @@ def event_times_of(block: Block, mask: bytes | None = None) -> list[int | None] 
 def encode_properties(pairs: Mapping[str, str]) -> bytes:
     """Encodes the properties of one message. Raises ValueError if they do not fit the format."""
     try:
-        parts, has_raw_bytes = [_pack_u16(len(pairs))], False
-        for key, value in pairs.items():
-            try:
-                key_bytes, value_bytes = key.encode(), value.encode()
-            except UnicodeEncodeError:
-                key_bytes, value_bytes, has_raw_bytes = property_bytes(key), property_bytes(value), True
-            parts += _pack_u16(len(key_bytes)), key_bytes, _pack_u32(len(value_bytes)), value_bytes
+        parts = [_pack_u16(len(pairs))]
+        for name, value in pairs.items():
+            value_bytes = value.encode() if value.isascii() else property_bytes(value)
+            parts += _name_field(name), _pack_u32(len(value_bytes)), value_bytes
     except struct.error:
         raise ValueError(
             f"the message has too many properties, or a property name is too long (count=`{len(pairs)}`)"
         ) from None
-    if has_raw_bytes and len(set(parts[2::4])) < len(pairs):  # No consumer could decode the result.
+    data = b"".join(parts)
+    if not data.isascii() and len(set(parts[1::3])) < len(pairs):  # No consumer could decode the result.
         raise UnicodeError("two property names have the same bytes")
-    return b"".join(parts)
+    return data
+
+
+@lru_cache(_CACHED_NAMES_MAX)
+def _name_field(name: str) -> bytes:
+    return _pack_u16(len(data := property_bytes(name))) + data
 
 
 def decode_properties(data: bytes) -> dict[str, str]:

@@ -33,6 +33,13 @@ BURST_S = 0.005
 COLLECT_S = 0.001
 """After BURST_MESSAGES messages within BURST_S, further messages collect for this long before the loop takes them."""
 
+BUSY_BYTES = 32 << 10
+BUSY_FACTOR = 15
+"""While BUSY_BYTES are unconfirmed and the program ignores its futures, messages collect this many times as long.
+
+The cluster is behind then, and small batches would cost it several times as much for each message.
+"""
+
 BRAKE_S = 0.0005
 """How long `send_nowait` pauses while more than half of `max_pending_bytes` is unconfirmed.
 
@@ -163,6 +170,7 @@ class Producer(Scoped[aio_producer.Producer], Sender[ValueT_contra]):
     def _brake(self, portal: Portal, cost: int) -> None:
         """Lets the client's thread catch up. Raises QueueFull if a message of this cost does not fit."""
         portal.check()
+        portal.inbox.wake()
         if self.pending_bytes and not portal.is_calling:
             time.sleep(BRAKE_S)
         if not self._handoff.fits(pending := self.pending_bytes, cost):
@@ -192,5 +200,6 @@ class Producer(Scoped[aio_producer.Producer], Sender[ValueT_contra]):
         if self._burst_messages == BURST_MESSAGES:
             inbox = self._portal().inbox
             if (now := inbox.clock()) - self._burst_began < BURST_S:
-                self._window.open(inbox, COLLECT_S)
+                is_busy = self._inner._router.pending >= BUSY_BYTES and not future._is_built
+                self._window.open(inbox, BUSY_FACTOR * COLLECT_S if is_busy else COLLECT_S)
             self._burst_messages, self._burst_began = 0, now
