@@ -155,6 +155,24 @@ def test_a_series_of_stream_acks_is_one_call_and_gives_each_its_own_future(clien
         assert client.admin.subscriptions.describe(topic, "s").backlog_messages == 50
 
 
+def test_batches_of_single_messages_share_their_hand_overs(client, topic, counts):
+    with client.producer(topic, batching=aio.Batching(max_messages=1)) as singly, client.producer(topic) as together:
+        for first in (0, 200):
+            singly.send_many([b"%d" % n for n in range(first, first + 150)])
+            together.send_many([b"%d" % n for n in range(first + 150, first + 200)])
+    counts.clear()
+    with client.stream_consumer(topic, subscription="s", start="earliest") as stream:
+        batches, found = stream.batches(), []
+        while len(found) < 400:
+            batch = next(batches)
+            assert len(batch) == 1 or len(found) % 200 >= 150
+            found += map(int, batch.payloads)
+        stream.ack(batch).result(WAIT_S)
+    assert found == list(range(400))
+    assert counts["hand-overs"] < 50
+    assert client.admin.subscriptions.describe(topic, "s").backlog_messages == 0
+
+
 def test_the_handlers_of_a_service_do_not_wait_for_each_others_sends(client, topic, monkeypatch):
     monkeypatch.setattr("magnetar.client._transport.connection.GATHER_S", 3600.0)
     with client.producer(topic) as producer, concurrent.futures.ThreadPoolExecutor(8) as threads:
@@ -176,6 +194,18 @@ def test_a_burst_of_sends_shares_its_hand_overs_and_builds_no_futures(server, to
     assert [future.result().offset for future in futures] == list(range(499))
     assert counts["hand-overs"] < 25
     assert not any(future._is_built for future in futures)
+
+
+def test_collected_sends_leave_before_they_fill_the_budget(client, topic, monkeypatch):
+    monkeypatch.setattr("magnetar.client.sync._producer.BURST_S", 1e12)
+    monkeypatch.setattr("magnetar.client.sync._producer.COLLECT_S", 3600.0)
+    with client.producer(topic, max_pending_bytes=100_000) as producer:
+        for _ in range(16):
+            producer.send_nowait(b"")
+        producer.flush()
+        while producer.pending_bytes < 50_000:
+            producer.send_nowait(bytes(1000))
+        until(lambda: producer.pending_bytes < 50_000)
 
 
 # --- what a crash would repeat ---

@@ -167,6 +167,16 @@ class ReceiveQueue:
         return next(copy(self.messages), None)
 
     @property
+    def is_at_joined(self) -> bool:
+        """Whether the next message belongs to a joined batch that has been started. In other threads, it is a guess."""
+        try:
+            message: Message | None = self.fetched[0]
+        except IndexError:
+            message = self.first_message
+        batch = self._current if message is None else message._batch
+        return batch is not None and batch._is_joined
+
+    @property
     def first(self) -> MessageBatch | None:
         """The next batch for the application, not counting messages for which objects were already created."""
         return self._current or next(iter(self._ready), None)

@@ -133,10 +133,15 @@ class _Receiver(Scoped[ReceiverT], Generic[ReceiverT, ValueT_co]):  # noqa: UP04
         batches = self._inner.batches()
         while True:
             self._raise_unseen()
-            batch = self._receive(lambda: _next(batches))
+            batch = self._next_single() if self._queue.is_at_joined else self._receive(lambda: _next(batches))
             if batch is None:
                 return
             yield batch
+
+    def _next_single(self) -> MessageBatch[ValueT_co] | None:
+        """Returns the next message as a batch. Unlike a batch, it can come from a burst, without the event loop."""
+        message = next(self, None)
+        return None if message is None else message.batch.part(message.index, message.index + 1)
 
     def _receive(self, receive: Callable[[], Coroutine[Any, Any, ReceivedT]]) -> ReceivedT:
         """Returns the result of `receive`. If Ctrl-C interrupts just as messages arrive, the next call returns them."""
