@@ -343,7 +343,7 @@ class Client(OnlyAsync):
             ack_timeout: Seconds that the application has to acknowledge a message before the message is redelivered. If
                 None, an unacknowledged message is redelivered only if its consumer is lost.
             prefetch: The approximate number of messages to buffer in the client, at least one per shard. If None, the
-                client buffers as many as the application takes in one second, up to 1,000.
+                client buffers as many as the application takes in one second, up to 1,000, or in 0.1 s, up to 10,000.
             start: See `stream_consumer`.
             create: See `stream_consumer`.
             schema: See `stream_consumer`.

@@ -170,6 +170,17 @@ def test_a_buffer_grows_to_what_is_taken_in_a_second_and_shrinks_again() -> None
     assert budget.messages == 5, "these are here, and no more are asked for"
 
 
+def test_only_a_very_quick_application_gets_more_than_the_maximum() -> None:
+    for per_s, expected in ((5_000, 1000), (40_000, 4000), (10**6, 10_000)):
+        budget, now_s = AdaptiveBudget(1000, 1 << 20), 100.0
+        budget.may_exceed = True
+        at_broker, _ = budget.opened()
+        for _ in range(20):
+            now_s += at_broker / per_s
+            at_broker = take_for(budget, at_broker, now_s)
+        assert abs(at_broker - expected) <= 1
+
+
 def test_a_buffer_that_was_given_back_has_room_again_for_what_is_taken_together() -> None:
     budget = AdaptiveBudget(1000, 1 << 20)
     assert [budget.start_over(at_once)[0] for at_once in (1, 500, 5000)] == [1, 500, 1000]

@@ -414,6 +414,9 @@ class CreditBudget:
         return granted
 
 
+QUICK_S = 0.1
+QUICK_FACTOR = 10
+
 FAIR_BUFFER_MIN = 4
 """How many messages of a single key a consumer of a fair queue buffers. A worker buffers one for each handler."""
 
@@ -430,14 +433,19 @@ class AdaptiveBudget(CreditBudget):
 
     In a fair queue, the budget is also at most about one and a half rounds of the keys that have a backlog, because a
     new key waits behind the whole buffer.
+
+    Attributes:
+        may_exceed: Whether the budget may grow to QUICK_FACTOR times its maximum, for an application that takes that
+            many messages within QUICK_S. Such an application would otherwise wait for a delivery most of the time.
     """
 
-    __slots__ = ("_granted_s", "_messages_max", "_rotation_max", "_seen", "_seen_slots")
+    __slots__ = ("_granted_s", "_messages_max", "_rotation_max", "_seen", "_seen_slots", "may_exceed")
 
     def __init__(self, messages_max: int, bytes_: int) -> None:
         super().__init__(1, bytes_)
         self._messages_max = self._rotation_max = messages_max
         self._granted_s = 0.0
+        self.may_exceed = False
         self._seen = 0
         self._seen_slots: set[int] = set()
 
@@ -464,6 +472,8 @@ class AdaptiveBudget(CreditBudget):
         in_a_second = ceil(freed[0] / max(now_s - self._granted_s, 1e-6))
         self._granted_s = now_s
         wanted = max(1, min(max(at_once, min(in_a_second, 2 * self.messages, self._rotation_max)), self._messages_max))
+        if self.may_exceed:
+            wanted = max(wanted, min(int(in_a_second * QUICK_S), 2 * self.messages, QUICK_FACTOR * self._messages_max))
         messages = max(0, freed[0] + wanted - self.messages)
         self.messages += messages - freed[0]
         return messages, freed[1]

@@ -413,6 +413,8 @@ class QueueFetcher(SubscriptionFetcher):
             batch.excused = dict(zip(excused[::2], excused[1::2], strict=False))
         if isinstance(self._credits, AdaptiveBudget):
             self._credits.follow_rotation(batch.slots if self._mode.is_fair else (), self._core.handlers)
+            # A key-ordered consumer never releases its buffer, so a larger one could keep more work from others.
+            self._credits.may_exceed = not (self._is_key_ordered or self._buffers_little)
         self._buffer(batch, delivery)
 
     def _buffer(self, batch: MessageBatch, delivery: broker_pb2.Delivery) -> None:
