@@ -8,6 +8,7 @@ from hypothesis import strategies as st
 
 from magnetar.client import MessageBatch
 from magnetar.client._fetcher.joined_batch import JoinedBatch, stretches
+from magnetar.client._tooling.messages import columns_of, run_at
 from magnetar.client.message import Origin
 from magnetar.text.message_json import described, json_lines
 from magnetar.wire.batch import Columns, encode_batch, parse_header
@@ -61,3 +62,20 @@ def test_each_line_describes_its_message(rows, name_topics):
     assert lines == "".join(json.dumps(topic | expected(one)) + "\n" for one in messages)
     assert list(map(described, messages)) == list(map(expected, messages))
     assert json_lines([]) == ""
+
+
+@given(st.lists(ROWS, min_size=3, max_size=5), st.booleans())
+def test_the_columns_of_a_run_agree_with_its_messages(rows, joins_singles):
+    data, numbers = encoded(rows), list(range(20, 20 + 2 * len(rows), 2))
+    whole = MessageBatch(SOURCE, data, parse_header(data), first_offset=7, publish_time_us=5)
+    [singles] = stretches(numbers, numbers, [encoded([row]) for row in rows])
+    joined = JoinedBatch(SOURCE, singles, chosen=singles.selected, redeliveries=None, generation=0, hold=None)
+    messages = [*whole.messages(1), *joined.messages(1), *joined]
+    for start, first in enumerate(messages):
+        run = run_at(messages, start, joins_singles=joins_singles)
+        assert len(run) > 1 or first is messages[-1] or not joins_singles or start < len(messages) - len(rows)
+        assert joins_singles or all(one.batch is first.batch for one in run)
+        shard, offsets, payloads, published, events = columns_of(run)
+        assert (shard, list(offsets), payloads) == (3, [one.id.offset for one in run], [one.payload for one in run])
+        assert published == [one.batch.publish_time_us for one in run]
+        assert [time is None for time in events or [None] * len(run)] == [one.event_time is None for one in run]

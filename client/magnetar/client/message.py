@@ -245,6 +245,8 @@ class Message(Generic[ValueT_co]):  # noqa: UP046
         It differs from `id` for copies: scheduled messages, dead letters, republished dead letters, and messages from
         another cluster or from an archive.
         """
+        if not self._batch._may_have_other_ids:
+            return self.id
         batch, index = self.batch, self.index
         text = original_id_in(batch.stored_properties[index], self.topic)
         if text is None and (originals := batch._originals) is not None:
@@ -254,7 +256,7 @@ class Message(Generic[ValueT_co]):  # noqa: UP046
     @property
     def idempotency_key(self) -> str | None:
         """The idempotency key with which the message was sent, or None. Copies such as dead letters have it too."""
-        pairs = self.batch.stored_properties[self.index]
+        pairs = self.batch.stored_properties[self.index] if self._batch._may_have_other_ids else None
         return pairs.get(IDEMPOTENCY_KEY) if pairs else None
 
     @property

@@ -11,12 +11,12 @@ if TYPE_CHECKING:
 
 def described(message: Message) -> dict[str, Any]:
     """Returns a message as a JSON object. Text is kept as text, and other bytes are encoded as base64."""
-    return _objects([message], name_topics=False)[0]
+    return all_described([message])[0]
 
 
 def json_lines(messages: Iterable[Message], *, name_topics: bool = False) -> str:
     """Returns one line with the result of `described` for each message. With `name_topics`, it begins with `topic`."""
-    if not (objects := _objects(messages, name_topics=name_topics)):
+    if not (objects := all_described(messages, name_topics=name_topics)):
         return ""
     # One call of the encoder takes half the time of a call for each object. The replaced text occurs only between two
     # objects, because no value is a list, and a quote within a string is escaped.
@@ -24,7 +24,8 @@ def json_lines(messages: Iterable[Message], *, name_topics: bool = False) -> str
     return json.dumps(objects, check_circular=False)[1:-1].replace(f"}}, {start}", f"}}\n{start}") + "\n"
 
 
-def _objects(messages: Iterable[Message], *, name_topics: bool) -> list[dict[str, Any]]:
+def all_described(messages: Iterable[Message], *, name_topics: bool = False) -> list[dict[str, Any]]:
+    """Like `described` for each message, and several times as fast."""
     from magnetar.client._tooling.messages import with_metadata
 
     objects = []

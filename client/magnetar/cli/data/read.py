@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from magnetar.client import Client, Position
     from magnetar.wire.filters import Filter
 
+PRINTED_AT_ONCE = 1000
 TRANSACTION_CHECK_S = 2.0
 """How often a running command asks whether an open transaction delays it."""
 
@@ -130,7 +131,6 @@ async def print_topic(
 ) -> None:
     """Prints a topic's messages through a reader. `floors` gives the first offset to print in each shard."""
     from magnetar.client import LATEST
-    from magnetar.client._tooling.consumers import batches_until_outage
     from magnetar.wire.filters import matches
 
     stdout = Stdout()
@@ -141,10 +141,9 @@ async def print_topic(
         ) as reader,
         explaining_reads(client, topic),
     ):
-        batches = batches_until_outage(reader)
-        while (batch := await stdout.while_read(anext(batches, None))) is not None:
-            floor = (floors or {}).get(batch.shard, 0)
-            messages = [message for message in batch if (message.id.offset or 0) >= floor]
+        while messages := await stdout.while_read(reader.receive_batch(PRINTED_AT_ONCE)):
+            if floors:
+                messages = [one for one in messages if (one.id.offset or 0) >= floors.get(one.id.shard, 0)]
             messages = [one for one in messages if not where or one.deleted or matches(where, one.properties)][:left]
             stdout.check()
             await stdout.write(as_text(messages, shape))

@@ -81,11 +81,11 @@ class LeaseFetcher(QueueFetcher):
 
     def take(self, messages: Sequence[Message], lease_id: int, until_s: float) -> LeaseCall:
         """Asks for leases on messages that have just left the receive queue."""
-        offsets = [message.batch.offsets[message.index] for message in messages]
-        version = messages[0].batch.cursor_version
+        offsets = [message._batch.offsets[message._index] for message in messages]
+        version = messages[0]._batch.cursor_version
         call = LeaseCall(broker_pb2.LEASE_ACTION_TAKE, version, offsets, [lease_id] * len(offsets), until_s)
         for message in messages:
-            self._progress.release(message.batch, message.index)
+            self._progress.release(message._batch, message._index)
         if self._is_key_ordered:
             call.keyless = ranges_of([at for at, one in zip(offsets, messages, strict=True) if one.key is None])
         return self.send(call)

@@ -29,6 +29,7 @@ from magnetar.client._tooling.consumers import (
     table_fetcher_of,
     table_reader,
 )
+from magnetar.client._tooling.messages import columns_of
 from magnetar.client.positions import ShardPosition, Start, parsed_position
 from magnetar.pipelines._adhoc.topic_rows import TopicRows
 from magnetar.pipelines._runtime.debezium_history import NOTICE, stop_cause
@@ -127,10 +128,9 @@ class TopicScan:
         ends: dict[int, int] = {}
         limits = None if self.rows.of.by_key else self._ends
         while messages := self._run(self._stored_messages(reader)):
-            for some in by_batch(messages):
-                batch = some[0].batch
-                firsts.setdefault(batch.shard, batch.offsets[some[0].index])
-                ends[batch.shard] = batch.offsets[some[-1].index] + 1
+            for run in map(columns_of, by_batch(messages, joins_singles=True)):
+                firsts.setdefault(run.shard, run.offsets[0])
+                ends[run.shard] = run.offsets[-1] + 1
             if limits is not None:
                 messages = [one for one in messages if one.batch.offsets[one.index] < limits.get(one.batch.shard, 0)]
             done = sum(ends[shard] - first for shard, first in firsts.items())
@@ -200,6 +200,6 @@ class TopicScan:
 
 def _group_of(messages: Sequence[Message[Any]]) -> ReceivedRows:
     group = ReceivedRows()
-    for some in by_batch(messages):
+    for some in by_batch(messages, joins_singles=True):
         group.add(some, 0)
     return group

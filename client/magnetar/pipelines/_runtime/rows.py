@@ -7,6 +7,7 @@ from itertools import repeat
 
 from magnetar.client import EARLIEST, LATEST, Client, Message, Schema, SchemaMismatch
 from magnetar.client._tooling.consumers import first_published_us
+from magnetar.client._tooling.messages import columns_of, run_at
 from magnetar.client._tooling.schemas import value_as_json
 from magnetar.client.schema import PREFIX_BYTES, schema_id_of
 from magnetar.pipelines._model.functions import InputRow
@@ -50,16 +51,14 @@ class ReceivedRows(RowGroup):
         self._messages: list[Message] = []
 
     def add(self, messages: Sequence[Message], old: int) -> None:
-        """Adds consecutive messages of one batch. The first `old` of them were processed by an earlier run."""
-        batch, count = messages[0].batch, len(messages)
-        part = slice(messages[0].index, messages[0].index + count)
-        times = batch.event_time_column
+        """Adds a run of `by_batch`. The first `old` of its messages were processed by an earlier run."""
+        columns, count = columns_of(messages), len(messages)
         self._messages += messages
-        self.payloads += batch.payloads[part]
-        self.shards += repeat(batch.shard, count)
-        self.offsets += batch.offsets[part]
-        self.publish_times_us += repeat(batch.publish_time_us, count)
-        self.event_times_us += times[part] if times else repeat(None, count)
+        self.payloads += columns.payloads
+        self.shards += repeat(columns.shard, count)
+        self.offsets += columns.offsets
+        self.publish_times_us += columns.publish_times_us
+        self.event_times_us += columns.event_times_us or repeat(None, count)
         self.is_new += repeat(False, old)
         self.is_new += repeat(True, count - old)
 
@@ -72,20 +71,11 @@ class ReceivedRows(RowGroup):
         return row._replace(first_published_us=first_published_us(message.batch)) if self._orders_partitions else row
 
 
-def of_one_batch(messages: Sequence[Message], start: int) -> Sequence[Message]:
-    """Returns consecutive messages of one batch, starting at `start`. More messages of that batch may follow them."""
-    batch, first = messages[start].batch, messages[start].index
-    count = min(len(batch) - first, len(messages) - start)
-    while messages[start + count - 1].batch is not batch or messages[start + count - 1].index != first + count - 1:
-        count = (count + 1) // 2
-    return messages[start : start + count]
-
-
-def by_batch(messages: Sequence[Message]) -> Iterator[Sequence[Message]]:
-    """Divides messages into runs that each belong to one batch."""
+def by_batch(messages: Sequence[Message], *, joins_singles: bool = False) -> Iterator[Sequence[Message]]:
+    """Divides messages into runs that each belong to one batch, as `run_at` does."""
     at = 0
     while at < len(messages):
-        yield (some := of_one_batch(messages, at))
+        yield (some := run_at(messages, at, joins_singles=joins_singles))
         at += len(some)
 
 

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from magnetar.client import Message, MessageId
 from magnetar.client._tooling.consumers import ancestors_of
+from magnetar.client._tooling.messages import run_at
 from magnetar.client._tooling.values import REASON
 from magnetar.client.positions import ReceivedShard
 from magnetar.pipelines._model.event_time import SECOND_US, closed_at
@@ -21,7 +22,7 @@ from magnetar.pipelines._runtime.debezium_rows import DebeziumRows, is_notice
 from magnetar.pipelines._runtime.mirrored_rows import MirroredRows
 from magnetar.pipelines._runtime.replaced_rows import ReplacedRows
 from magnetar.pipelines._runtime.restores import offsets_reused
-from magnetar.pipelines._runtime.rows import ReceivedRows, of_one_batch, row_of
+from magnetar.pipelines._runtime.rows import ReceivedRows, row_of
 from magnetar.pipelines._runtime.upstream import deferred_joins
 from magnetar.pipelines._state.checkpoint import StateRow
 from magnetar.pipelines._state.counters import DEAD_LETTERS, LATE_ROWS, MISSING_ROWS, counted
@@ -267,7 +268,7 @@ class StepsOfRun:
         while at < len(messages) and failure is None:
             if at > start and has_functions and self._is_full:
                 break
-            some = of_one_batch(messages, at)
+            some = run_at(messages, at)
             topic, shard, offsets = some[0].topic, some[0].batch.shard, _offsets_of(some)
             processed_us, published_us = self._processed_until(topic, shard), some[0].batch.publish_time_us
             if offsets[0] < self.next_in(topic, shard) and 0 < processed_us < published_us:

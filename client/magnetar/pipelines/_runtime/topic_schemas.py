@@ -3,6 +3,7 @@
 from collections.abc import Iterator, Sequence
 
 from magnetar.client import Client, InvalidArgument, Message
+from magnetar.client._tooling.messages import columns_of
 from magnetar.client.schema import schema_id_of
 from magnetar.pipelines._model.evolution.mirrored import TABLE
 from magnetar.pipelines._model.topic_schema import TopicSchema
@@ -58,7 +59,7 @@ async def check_mirrored(client: Client, pipeline: Pipeline) -> None:
 
 
 def _schema_ids(messages: Sequence[Message]) -> Iterator[tuple[str, int]]:
-    for some in by_batch(messages):
-        payloads = some[0].batch.payloads[some[0].index : some[0].index + len(some)]
+    for some in by_batch(messages, joins_singles=True):
+        payloads = columns_of(some).payloads
         if min(payloads) < b"\x01":  # A payload with a schema begins with a zero byte.
             yield from ((some[0].topic, id) for id in set(map(schema_id_of, payloads)) if id)

@@ -94,10 +94,10 @@ def _at(value: object, path: str | None) -> Iterator[object]:
     elif path is None:
         yield value
     elif isinstance(value, dict):
-        for name, inner in value.items():
-            if path == name:
-                yield from _at(inner, None)
-            elif path.startswith(f"{name}."):
+        if path in value:
+            yield from _at(value[path], None)
+        for name, inner in value.items() if "." in path else ():
+            if path.startswith(f"{name}."):
                 yield from _at(inner, path[len(name) + 1 :])
 
 

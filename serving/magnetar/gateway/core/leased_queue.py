@@ -19,6 +19,7 @@ from typing import NamedTuple
 from magnetar.client import Backoff, Client, DeadLetter, Message, QueueConsumer, Start
 from magnetar.client._tooling.admin import first_unacknowledged
 from magnetar.client._tooling.consumers import LeaseCall, LeaseFetcher, core_of, topic_consumer_of
+from magnetar.client._tooling.messages import failed_attempts, source_of
 from magnetar.client._tooling.producers import EndOf
 from magnetar.gateway.core.receipts import LEASE_ID_BITS, Receipt, Subscription
 from magnetar.gateway.core.shares import Shares
@@ -61,7 +62,7 @@ class QueueOptions(NamedTuple):
 
 def is_suspect(message: Message) -> bool:
     """Returns whether the message was among several of which one may have made an earlier caller fail."""
-    return message.redelivery_count > message.batch.failed_attempts(message.index)
+    return message.redelivery_count > failed_attempts(message)
 
 
 class LeasedQueue:
@@ -130,7 +131,7 @@ class LeasedQueue:
         with self._taking() as taking:
             await self._prefer_oldest(count)
             messages = await self._consumer.receive_batch(count)
-            ends = [at + 1 for at, message in enumerate(messages) if message.batch.excused and is_suspect(message)]
+            ends = [at + 1 for at, message in enumerate(messages) if is_suspect(message)]
             if len(ends) >= suspects_max:
                 self._core.receive_queue.take_back(messages[ends[suspects_max - 1] :])
                 del messages[ends[suspects_max - 1] :]
@@ -197,14 +198,14 @@ class LeasedQueue:
     def _request(self, taking: _Taking, messages: Sequence[Message], visibility_s: float) -> None:
         by_source: dict[object, list[Message]] = defaultdict(list)
         for message in messages:
-            by_source[message.batch.source].append(message)
+            by_source[source_of(message)].append(message)
         lease_id, limit = int.from_bytes(secrets.token_bytes(LEASE_ID_BITS // 8)), self._deliveries_max
         for source, own in by_source.items():
             assert isinstance(source, LeaseFetcher)
             call = source.take(own, lease_id, self._loop.time() + visibility_s + GRACE_S)
             receipts = []
             for offset, message in zip(call.offsets, own, strict=True):
-                is_last = limit > 0 and message.batch.failed_attempts(message.index) + 1 >= limit
+                is_last = limit > 0 and failed_attempts(message) + 1 >= limit
                 redeliveries = min(message.redelivery_count, 255)
                 receipts.append(
                     Receipt(source.shard_id, offset, call.cursor_version, lease_id, redeliveries, limit, is_last)

@@ -28,6 +28,8 @@ HEADERS: Mapping[str, str] = {
 Payloads appear only inside JSON strings, and the headers keep browsers from guessing another content type.
 """
 
+_encode_json = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"), check_circular=False).encode
+
 
 class Disconnected(Exception):
     """The caller has closed the connection."""
@@ -35,7 +37,7 @@ class Disconnected(Exception):
 
 def json_text(value: object) -> str:
     """Returns JSON on one line, even for clients that also split lines at Unicode's line separators."""
-    return _on_one_line(json.dumps(value, ensure_ascii=False, separators=(",", ":")))
+    return _on_one_line(_encode_json(value))
 
 
 def message_text(fields: Mapping[str, object], value: str | None) -> str:

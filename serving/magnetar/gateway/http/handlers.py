@@ -2,12 +2,13 @@
 
 import asyncio
 import base64
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
 from magnetar.client import EndOfTopic, InvalidArgument, MagnetarError, Message, Start
+from magnetar.client._tooling.messages import failed_attempts
 from magnetar.client._tooling.values import checked_name, full_topic
 from magnetar.gateway.core.errors import shown, status_of
 from magnetar.gateway.core.gateway import offsets_of
@@ -19,7 +20,7 @@ from magnetar.gateway.core.sizes import parts_of, size_of
 from magnetar.gateway.http.bodies import messages_in, receipts_in, with_idempotency_header
 from magnetar.gateway.http.exchange import Exchange, error_body, json_text, message_text
 from magnetar.gateway.settings import REQUEST_BYTES_MAX
-from magnetar.text.message_json import described
+from magnetar.text.message_json import all_described
 from magnetar.wire.filters import Filter, InvalidFilter, parse_filter
 
 EVENTS_AT_ONCE = 100
@@ -46,7 +47,7 @@ async def read(exchange: Exchange, values: Values) -> None:
     messages, position, is_at_end = await exchange.while_connected(exchange.gateway.streams, _page(exchange, values))
     exchange.gateway.metrics.delivered.inc(len(messages))
     decoded = await exchange.gateway.values.of(exchange.token, messages)
-    await exchange.respond_messages(list(map(_described, messages)), decoded, position=position, at_end=is_at_end)
+    await exchange.respond_messages(_described(messages), decoded, position=position, at_end=is_at_end)
 
 
 async def _page(exchange: Exchange, values: Values) -> tuple[list[Message], str, bool]:
@@ -115,7 +116,7 @@ async def _follow(exchange: Exchange, topic: str, start: Start, key: str | None)
             positions = positions_after([message.id for message in messages], offsets)
             for part in parts_of(messages):
                 decoded = await gateway.values.of(exchange.token, messages[part])
-                events = zip(positions[part], map(message_text, map(_described, messages[part]), decoded), strict=True)
+                events = zip(positions[part], map(message_text, _described(messages[part]), decoded), strict=True)
                 await exchange.write("".join(f"id: {id}\ndata: {data}\n\n" for id, data in events).encode())
             position = position_text(offsets)
             if not messages:
@@ -135,7 +136,7 @@ async def pull(exchange: Exchange, values: Values) -> None:
     exchange.gateway.metrics.delivered.inc(len(deliveries))
     decoded = await exchange.gateway.values.of(exchange.token, [message for _, message in deliveries])
     others = {} if acknowledged is None else {"expired": expired}
-    await exchange.respond_messages([_delivered(*one) for one in deliveries], decoded, **others)
+    await exchange.respond_messages(_delivered(deliveries), decoded, **others)
 
 
 async def _ack_and_pull(
@@ -161,11 +162,13 @@ async def _ack_and_pull(
         raise
 
 
-def _delivered(receipt: str, message: Message) -> dict[str, Any]:
-    fields = {**_described(message), "receipt": receipt}
-    if failed_attempts := message.batch.failed_attempts(message.index):
-        fields["failed_attempts"] = failed_attempts
-    return fields
+def _delivered(deliveries: Sequence[tuple[str, Message]]) -> list[dict[str, Any]]:
+    objects = _described([message for _, message in deliveries])
+    for fields, (receipt, message) in zip(objects, deliveries, strict=True):
+        fields["receipt"] = receipt
+        if fields["redelivery_count"] and (attempts := failed_attempts(message)):
+            fields["failed_attempts"] = attempts
+    return objects
 
 
 def _filter(assignments: list[str]) -> Filter:
@@ -251,13 +254,15 @@ async def _finish(exchange: Exchange, without_effect: list[str], problem: str) -
         await exchange.respond(204)
 
 
-def _described(message: Message) -> dict[str, Any]:
-    fields = described(message)
-    fields.setdefault("original_id", fields["id"])
-    fields["properties"], binary = separated(message.properties)
-    if binary:
-        fields["properties_base64"] = {name: base64.b64encode(value).decode() for name, value in binary.items()}
-    return fields
+def _described(messages: Sequence[Message]) -> list[dict[str, Any]]:
+    objects = all_described(messages)
+    for fields in objects:
+        fields.setdefault("original_id", fields["id"])
+        if fields["properties"]:
+            fields["properties"], binary = separated(fields["properties"])
+            if binary:
+                fields["properties_base64"] = {name: base64.b64encode(one).decode() for name, one in binary.items()}
+    return objects
 
 
 def _topic(values: Values) -> str:
