@@ -102,7 +102,7 @@ class Caller:
             # `Layouts.get` would log the name as a possible misspelling of another principal's reply topic.
             create = broker_pb2.ResolveRequest(topic=replies, create=True, accepts_stale=True)
             await self._brokers.call(BROKER_SERVICE + "Resolve", create.SerializeToString())
-            inbox = Inbox(owner, lambda key, start: self._new_reader(replies, start=start, create=False))
+            inbox = Inbox(owner, lambda key, start: self._new_reader(replies, key=key, start=start, create=False))
             async with inbox.reading():
                 yield inbox
         except InvalidName as error:
