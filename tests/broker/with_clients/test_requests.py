@@ -226,11 +226,12 @@ async def test_replies_are_deleted_after_minutes_whatever_the_namespace_keeps(br
     assert await stored() in ([b"C", b"D", b"E"], [b"D", b"E"])
 
 
-async def test_a_pattern_does_not_match_the_replies(client):
+async def test_patterns_and_exports_leave_the_replies_out(client):
     async with working(client, shout):
         await client.request(JOBS, b"a")
     async with client.stream_consumer("jobs*", subscription="audit"):
         assert not await client.admin.subscriptions.list(REPLIES)
+    assert list((await client.admin.definitions.export())._topics) == [JOBS]
 
 
 async def test_requests_continue_after_the_reply_topic_is_deleted(client, queue):

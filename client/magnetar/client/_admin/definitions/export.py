@@ -27,7 +27,7 @@ from magnetar.client._admin.definitions.steps import effective, own_values
 from magnetar.client._admin.results import KAFKA_GROUP, SubscriptionSummary
 from magnetar.client.errors import NotAuthorized, TopicNotFound
 from magnetar.runtime.policies import Values
-from magnetar.wire.names import REDRIVE
+from magnetar.wire.names import REDRIVE, split_replies
 
 PIPELINE_STATES = "public/pipelines"
 """The namespace of the topics in which pipelines keep their state."""
@@ -96,7 +96,7 @@ async def _topic(admin: AdminApi, policy_of: PolicyOf, name: str) -> TopicDefini
     """Returns None for a topic that was just deleted, or that clients create in a way that a file cannot express."""
     with suppress(TopicNotFound), about(entry_name("topics", name)):
         found = await admin.topics.describe(name, open_only=True)
-        if is_schedule(found):
+        if is_schedule(found) or split_replies(name):
             return None
         policy = await policy_of("topic", name)
         if found.subscriptions == (REDRIVE,) and policy == DEAD_LETTER_POLICY:
