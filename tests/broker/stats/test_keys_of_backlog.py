@@ -3,6 +3,7 @@
 import asyncio
 import random
 from collections import Counter
+from contextlib import suppress
 
 import pytest
 
@@ -62,6 +63,20 @@ async def test_the_counts_are_those_of_the_unacknowledged_messages_also_across_a
     assert (by_key(found), found.counted_messages, found.is_complete) == (left, left.total(), True)
     assert [one.messages for one in found.slots] == sorted(left.values(), reverse=True)
     assert [one.slot for one in found.slots] == [slot_of(one.key.encode()) for one in found.slots]
+
+
+async def test_the_messages_of_an_aborted_transaction_are_not_counted(client):
+    await publish(client, ["acme"])
+    async with client.producer(TOPIC) as producer:
+        with suppress(InterruptedError):
+            async with client.transaction() as transaction:
+                await transaction.send(producer, b"x", key="aborted")
+                assert not (await counted(client)).is_complete
+                raise InterruptedError
+    await publish(client, ["acme"])
+    while not (found := await counted(client)).is_complete:
+        await asyncio.sleep(0.01)
+    assert by_key(found) == {"acme": 2}
 
 
 async def test_only_the_largest_slots_are_named_and_keys_that_share_one_count_together(client):
