@@ -159,6 +159,7 @@ async def explained(client, code):
         (None, 0, "paused", "its backlog is 5 messages"),
         ({"rate": "1/min"}, 1, "subscription-rate", "its rate limit of 1/min"),
         ({"concurrency": 4}, 2, "concurrency-limit", "uses all its places, while other shards leave 2 places unused"),
+        ({"per_key": 2}, 2, "per-key-limit", "have reached the limit of 2 per key"),
     ],
 )
 async def test_a_consumer_that_waits_is_explained_and_is_not_stalled(broker, client, limits, received, code, words):

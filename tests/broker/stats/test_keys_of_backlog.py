@@ -3,7 +3,6 @@
 import asyncio
 import random
 from collections import Counter
-from contextlib import suppress
 
 import pytest
 
@@ -13,6 +12,7 @@ from magnetar.managed_log.errors import ReadFailed
 from magnetar.v1.admin_pb2 import BacklogByKey, SlotBacklog
 from magnetar.wire.slots import slot_of
 from testing.broker_world import PATIENCE_S, TOPIC
+from testing.open_transaction import OpenTransaction
 from testing.shared_broker import shared
 
 __all__ = ["shared"]
@@ -68,11 +68,9 @@ async def test_the_counts_are_those_of_the_unacknowledged_messages_also_across_a
 async def test_the_messages_of_an_aborted_transaction_are_not_counted(client):
     await publish(client, ["acme"])
     async with client.producer(TOPIC) as producer:
-        with suppress(InterruptedError):
-            async with client.transaction() as transaction:
-                await transaction.send(producer, b"x", key="aborted")
-                assert not (await counted(client)).is_complete
-                raise InterruptedError
+        stored = await OpenTransaction.begin(client, lambda transaction: transaction.send(producer, b"x", key="gone"))
+        assert not (await counted(client)).is_complete
+        await stored.abort()
     await publish(client, ["acme"])
     while not (found := await counted(client)).is_complete:
         await asyncio.sleep(0.01)
