@@ -72,7 +72,7 @@ async def test_the_messages_of_an_aborted_transaction_are_not_counted(client):
         assert not (await counted(client)).is_complete
         await stored.abort()
     await publish(client, ["acme"])
-    while not (found := await counted(client)).is_complete:
+    while not (found := await counted(client)).is_complete:  # noqa: ASYNC110
         await asyncio.sleep(0.01)
     assert by_key(found) == {"acme": 2}
 
