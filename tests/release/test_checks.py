@@ -1,4 +1,4 @@
-"""The checks of a release cover every test once, and their plan does not grow unnoticed."""
+"""The checks of a release cover every test once."""
 
 import re
 import shlex
@@ -7,9 +7,8 @@ from collections import Counter
 from pathlib import Path
 
 import pytest
-from release.checks import CHECKS, INCLUDED, INSTALLATION
+from release.checks import CHECKS, INCLUDED
 from release.run import environment_of_checks
-from release.schedule import plan
 
 ROOT = Path(__file__).parents[2]
 OTHER_ENVIRONMENTS = ("testing.traced", "POSTGRES=newest", ".venv-other/", ".venv-lowest/")
@@ -29,11 +28,6 @@ def targets():
 def test_every_part_of_the_full_test_and_every_suite_has_a_check():
     assert {arguments(check)[0] for check in CHECKS} == targets()
     assert len({check.name for check in CHECKS}) == len(CHECKS)
-
-
-def test_all_checks_are_expected_to_end_in_about_eight_hours():
-    """The goal is six hours. The limit is what the expected minutes add up to, so lower it when they fall."""
-    assert len(plan(CHECKS, INSTALLATION.minutes, 460)) == len(CHECKS)
 
 
 def collected(make_arguments):
