@@ -18,9 +18,11 @@ from magnetar.metadata.model.records import (
     CopyMove,
     Goal,
     LedgerRecord,
+    MoveState,
 )
 from magnetar.repair.rebalance.move_rules import check_moves, objection
 from magnetar.repair.rebalance.planner import TOLERANCE, plan
+from magnetar.repair.rebalance.progress import reverse
 from magnetar.repair.rebalance.snapshot import LedgerSnapshot
 from testing.snapshots import DISK, REVISION, after, bookie, ledger, moved, snapshot
 
@@ -200,6 +202,16 @@ def test_open_segments_keep_their_racks_in_the_even_shares():
     found = plan(start.with_open(ledger(n, "abc", length=100) for n in range(4)))
 
     assert [share.even for share in found.shares] == [400, 400, 200, 200]
+
+
+def test_a_rollback_leaves_out_a_move_whose_target_had_another_fragment():
+    ledgers = [ledger(number, "abc", "abd") for number in (1, 2)]
+    ledgers = [replace(one, fragments=(one.fragments[0], replace(one.fragments[1], first_entry=5))) for one in ledgers]
+    start = snapshot([*bookies_abcd(), bookie("e")], ledgers)
+    moves = check_moves(start, [CopyMove(1, "c", "d", 0), CopyMove(2, "a", "e", 0)], REVISION).moves
+    checked = check_moves(after(start, moves), reverse(replace(one, state=MoveState.DONE) for one in moves), None)
+    assert [(one.ledger_id, one.source, one.target) for one in checked.moves] == [(2, "e", "a")]
+    assert "d had a part of it before the move" in checked.objections[0]
 
 
 def test_a_bookie_that_has_only_the_last_fragments_gets_the_copies_that_it_replaced():

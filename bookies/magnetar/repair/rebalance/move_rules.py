@@ -185,7 +185,14 @@ def _problem(
         return busy
     problem = objection(snapshot, record, move.source, move.target, move.wanted)
     if revision is None:
-        return problem
+        return problem or _objection_to_reversal(snapshot, record, move)
     if away := sorted(name for name in record.bookies() if not snapshot.is_counted(name) and name not in drain):
         return f"{', '.join(away)}, which has a copy of it, is draining or has no session"
     return _CHANGED if problem and snapshot.changed.get(move.ledger_id, 0) > revision else problem
+
+
+def _objection_to_reversal(snapshot: LedgerSnapshot, record: LedgerRecord, move: CopyMove) -> str:
+    """A move names no fragments, so its reversal would also take those that the bookie had before."""
+    has_several = sum(move.source in fragment.bookies for fragment in record.fragments) > 1
+    is_larger = has_several and after_move(snapshot, record, move)[1] > move.size_bytes
+    return f"{move.source} had a part of it before the move" if is_larger else ""
