@@ -53,12 +53,16 @@ def hosts(tmp_path_factory):
 
 
 def test_the_cluster_is_secured_and_its_fourth_host_receives_data(hosts):
-    for topic in (f"more{number}" for number in range(5)):  # A bookie that is slow at that moment gets no segments.
-        produce = f"seq 0 500 | magnetar produce {topic} --format csv --key-column 0"
-        as_admin(hosts, f"magnetar topics create {topic} --shards 16; {produce}")
-        bookies = json.loads(as_admin(hosts, "magnetar bookies list --output json").stdout)
-        if all(one["ledgers"] for one in bookies):
-            break
+    # Each broker writes to three bookies of its random order, so only a cordon makes sure which ones those are.
+    for host in ("host1", "host4"):
+        as_admin(
+            hosts,
+            f"""magnetar bookies cordon bookie-{host}
+            magnetar topics create without-{host} --shards 16
+            seq 0 500 | magnetar produce without-{host} --format csv --key-column 0
+            magnetar bookies uncordon bookie-{host}""",
+        )
+    bookies = json.loads(as_admin(hosts, "magnetar bookies list --output json").stdout)
     assert [one["id"] for one in bookies if one["ledgers"]] == [f"bookie-{name}" for name in NAMES]
     read = "magnetar read orders --server host4:7750 --ca pki/ca.crt"
     assert len(hosts.run(WORKSTATION, f"{read} --token-file shop.token").stdout.split()) == 1000
