@@ -144,7 +144,10 @@ def test_all_interfaces_ask_before_a_dropping_change(
 
     text, printed = preview(cli, topic, **({name: value} if value else {"unset": label}))
     assert text.startswith(f" Notice The change of {label} can drop messages of {topic}.")
-    assert f" {label} {value or ''}" in text.partition("Changed settings setting value source former value")[2]
+    changed = text.partition("Changed settings setting value source former value")[2].partition("Other settings")[0]
+    assert f" {label} {value or ''}" in changed
+    # Compaction replaces the default retention, whose row then comes first.
+    assert changed.startswith(" retention " if name == "cleanup" else f" {label} {value or ''}")
 
     assert printed[-1] == "--yes"
     assert cli.call(*printed[:-1]).code != 0
