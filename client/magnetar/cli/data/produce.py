@@ -140,8 +140,7 @@ def produce(
     if delete:
         others = message, files != ["-"], key is not None, key_column, count, due, idempotency_key, properties
         return _delete(topic, delete, others, output, server, timeout, dry_run=dry_run)
-    found = format or format_of(files)
-    sent_as = sent_as or (SentAs.json if found is Format.csv and format is None else SentAs.text)
+    found, sent_as = _formats(files, format, sent_as)
     reading = Reading(found, key_column, sent_as, _codec(encoding), _separator(delimiter), header, doubtful, decimal)
     reading = replace(reading, are_numbers=dict.fromkeys(text or (), False))
     _check_usage(files, message, key, reading, schema)
@@ -288,6 +287,12 @@ def _due_time(at: str | None, after: float | None) -> datetime | None:
 
 def _messages(count: int) -> str:
     return "1 message" if count == 1 else f"{count:,} messages"
+
+
+def _formats(files: list[str], format: Format | None, sent_as: SentAs | None) -> tuple[Format, SentAs]:
+    """Returns the format of the input and that of the messages, which the names of the files can imply."""
+    found = format or format_of(files)
+    return found, sent_as or (SentAs.json if found is Format.csv and format is None else SentAs.text)
 
 
 def _check_usage(files: list[str], message: list[str] | None, key: str | None, reading: Reading, schema: bool) -> None:
