@@ -250,8 +250,8 @@ async def test_threads_that_hang_leave_their_places_to_others_up_to_a_limit(
 
 
 async def test_wrong_times_are_refused(client: Client, queue: QueueConsumer) -> None:
-    for wrong in (0, -1, 90_000, "5"):
-        with pytest.raises(InvalidArgument, match="ack_timeout"):
+    for wrong in (0, -1, 90_000, "soon", "5"):
+        with pytest.raises(InvalidArgument, match="needs a unit" if wrong == "5" else "ack_timeout"):
             client.queue_consumer("jobs", subscription="q", ack_timeout=wrong)  # type: ignore[arg-type]
     async with client.queue_consumer("jobs", subscription="other", start=EARLIEST) as untimed:
         message = await untimed.receive(10)
