@@ -413,7 +413,7 @@ class QueueFetcher(SubscriptionFetcher):
             batch.excused = dict(zip(excused[::2], excused[1::2], strict=False))
         if isinstance(self._credits, AdaptiveBudget):
             self._credits.follow_rotation(batch.slots if self._mode.is_fair else (), self._core.handlers)
-            # A key-ordered consumer never releases its buffer, so a larger one could keep more work from others.
+            # A key cannot move to an idle consumer while it has buffered messages, so a larger buffer holds up more.
             self._credits.may_exceed = not (self._is_key_ordered or self._buffers_little)
         self._buffer(batch, delivery)
 
