@@ -1,13 +1,16 @@
 """Requests need only the permissions on their topic, and replies are private in every protocol."""
 
 import asyncio
+from datetime import UTC, datetime
 
 import pytest
 
-from magnetar.client import LATEST, NotAuthorized, OperationRefused
+from magnetar.client import LATEST, NotAuthorized, OperationRefused, TopicNotFound
+from magnetar.kafka.protocol.apis import ApiKey
 from magnetar.pulsar.protocol.errors import ErrorCode
 from magnetar.wire.names import principal_digest, replies_of
 from testing.broker_fixtures import cluster
+from testing.kafka_acls import topic_requests
 from testing.pulsar import Refused
 from testing.shared_broker import shared
 
@@ -57,6 +60,46 @@ async def test_only_the_caller_reads_its_replies(shared):
     with pytest.raises(OperationRefused, match="reserved"):
         await worker.producer(replies_of(JOBS, "0" * 32)).__aenter__()
     await shared.admin.topics.delete(OF_ANN)
+
+
+async def replied_to_ann(shared):
+    """Returns the client of a caller whose reply topic has one reply."""
+    await shared.admin.topics.create(JOBS)
+    ann = await holder(shared, "ann", JOBS, "produce")
+    async with shared.root.queue_consumer(JOBS, subscription="workers") as queue:
+        waiting = asyncio.create_task(ann.request(JOBS, b"job"))
+        async with await queue.receive(20) as message:
+            await message.areply(b"secret")
+        assert await waiting == b"secret"
+    return ann
+
+
+async def test_an_administrator_cannot_restore_replies_under_another_name(shared, tmp_path):
+    await replied_to_ann(shared)
+    team, now = await holder(shared, "team", "public/default/*", "admin"), datetime.now(UTC)
+    own = replies_of(JOBS, principal_digest("token:team"))
+    for source, name in ((OF_ANN, "copy"), (OF_ANN, own), (JOBS, own)):
+        with pytest.raises(OperationRefused, match="keeps its replies private"):
+            await team.admin.topics.restore(source, now, as_topic=name)
+    with pytest.raises(OperationRefused, match="keeps its replies private"):
+        await shared.admin.tier.restore(tmp_path, OF_ANN, as_topic="copy")
+
+
+async def test_an_administrator_sees_no_reply_through_kafka_or_an_admin_call(shared):
+    ann = await replied_to_ann(shared)
+    async with ann.reader(OF_ANN) as reader:
+        reply = await reader.receive(20)
+    await shared.admin.access.grant("token:team", "public/default/*", "admin")
+    token = await shared.token("team")
+    team, kafka = await shared.native(token), await shared.kafka(token)
+    for topic, allowed in ((JOBS, {"FETCH"}), (OF_ANN, set())):
+        assert await kafka.allowed({ApiKey.FETCH: topic_requests(topic.rpartition("/")[2])[ApiKey.FETCH]}) == allowed
+    with pytest.raises(NotAuthorized):
+        await team.admin.subscriptions.peek(OF_ANN, "workers")
+    with pytest.raises(NotAuthorized):
+        await team.reader(OF_ANN, key=reply.key).__aenter__()
+    with pytest.raises(TopicNotFound):
+        await team.admin.subscriptions.locate(reply.id)
 
 
 async def test_a_caller_without_the_permission_learns_the_command_before_a_job_is_sent(shared):

@@ -65,7 +65,7 @@ def as_replies(record: TopicRecord) -> TopicRecord:
     """Returns a new topic's record with the settings of a reply topic, if it has the name of one."""
     if split_replies(record.topic) is None:
         return record
-    return replace(record, policy=FOR_REPLIES, hidden_from_patterns=True)
+    return replace(record, policy=replace(FOR_REPLIES, geo=record.policy.geo), hidden_from_patterns=True)
 
 
 def reserved(topic: str, principal: str) -> str:
@@ -77,6 +77,19 @@ def reserved(topic: str, principal: str) -> str:
     if replies is None or replies[1] == principal_digest(principal):
         return ""
     return f"this name is reserved for the replies of another principal: choose another name (topic=`{topic}`)"
+
+
+def unrestorable(source: str, topic: str) -> str:
+    """Returns why `source` must not be restored under the name `topic`, or "" if it may.
+
+    Only its name keeps a reply topic private.
+    """
+    if source == topic or not (split_replies(source) or split_replies(topic)):
+        return ""
+    return (
+        "only a reply topic's name keeps its replies private, so a restore cannot give or take such a name: leave out "
+        f"--as and --subscription (topic=`{source}` as=`{topic}`)"
+    )
 
 
 def with_dead_letters(record: TopicRecord, role: Role) -> TopicRecord | None:

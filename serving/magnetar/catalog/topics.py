@@ -397,7 +397,7 @@ class TopicCatalog:
         Returns None if the topic exists or a comparison fails. Raises MetadataUnavailable.
         """
         shard_ids = [await self._ids.next_id(COUNTER_SHARD) for _ in template.shards]
-        record, shard_records = layout.new_topic_like(template, shard_ids, self._now_us())
+        record, shard_records = layout.new_topic_like(companion_topics.as_replies(template), shard_ids, self._now_us())
         return await self._store_new(record, shard_records, compares, [], is_linked=True)
 
     async def _try_create(

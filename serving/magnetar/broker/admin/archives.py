@@ -4,6 +4,7 @@ from magnetar.broker.tier.hidden_topic import RestoreParts
 from magnetar.broker.tier.jobs import ArchiveJobs, Work
 from magnetar.broker.tier.restore_task import TopicRestore
 from magnetar.broker.tier.verification import AbortedOffsets, Verification
+from magnetar.catalog.companion_topics import unrestorable
 from magnetar.catalog.errors import operation_refused, topic_name
 from magnetar.ledger.client import LedgerClient
 from magnetar.metadata.cluster.cluster_records import ClusterRecords
@@ -51,6 +52,8 @@ class ArchiveAdmin:
     @rpc("RestoreTopic", needs=Rule.OPERATE, changes=Changes.REPORTED)
     async def restore(self, request: pb.RestoreTopicRequest, context: Context) -> pb.RestoreTopicResponse:
         request.topic, request.source_topic = topic_name(request.topic), topic_name(request.source_topic)
+        if problem := unrestorable(request.source_topic, request.topic):
+            raise operation_refused(problem)
 
         async def work(report: pb.ArchiveReport) -> None:
             context.audit(request)

@@ -18,6 +18,7 @@ from magnetar.broker.undo.reused_names.replacement import restore_merged
 from magnetar.broker.undo.space import kept_bytes_max
 from magnetar.broker.undo.undoable.changes_task import undoable_changes
 from magnetar.catalog import layout
+from magnetar.catalog.companion_topics import unrestorable
 from magnetar.catalog.errors import RETRY_AFTER_MS, checked_name, operation_refused, topic_name
 from magnetar.catalog.policy import policy_of
 from magnetar.catalog.producer_names import named_producer_id
@@ -82,6 +83,8 @@ class UndoAdmin:
             context.check(Rule.ADMIN, Resource(topic))
 
         check_admin(request.source_topic)
+        if problem := unrestorable(request.source_topic, request.topic):
+            raise operation_refused(problem)
         if request.subscription:
             checked_name("subscription", request.subscription)
         if bool(request.only) + request.former_filter > bool(request.subscription):
