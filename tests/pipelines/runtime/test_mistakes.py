@@ -151,8 +151,7 @@ class Story:
 def _stories():
     for seed in range(SEEDS):
         for mistake in MISTAKES:
-            is_quick = seed == 1 or (seed == 0 and mistake in ("input", "output", "seek"))
-            yield pytest.param(mistake, seed, marks=() if is_quick else pytest.mark.long)
+            yield pytest.param(mistake, seed, marks=() if seed == 1 else pytest.mark.long)
 
 
 @pytest.mark.parametrize(("mistake", "seed"), list(_stories()))
