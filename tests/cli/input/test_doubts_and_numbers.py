@@ -75,6 +75,7 @@ async def test_a_doubtful_row_is_refused_until_an_option_settles_it(groups, text
         (HEADER + DATA + "Bern\n", {"doubtful": Doubtful.send}),
         ("Ann,ann@example.org\n" + "Bob,bob@example.org\n" * 3, {"header_line": 1}),
         ("Ann,Mexico City\nBob,Rome\nCy,Oslo\nDi,Rome\n", {"header_line": 1}),
+        ("Анна,Москва\nИван,Тверь\nПётр,Тверь\nЮлия,Тверь\n", {"header_line": 1}),
         ("A17,open,NA\nB2,closed,1\nC3,open,2\nD4,open,3\n", {"header_line": 1}),
         ("Staff list,Spring\nName,City\nAnn,Rome\nBob,Oslo\n", {"header_line": 1}),
         ("Title,Staff\nname,city\nAnn,Rome\nBob,Oslo\n", {"header_line": 1}),
@@ -104,12 +105,21 @@ async def test_a_doubtful_row_may_be_what_its_place_says(groups, text, options):
         "Tier,Geboren\nHund,2020-05-01\n",
         "ANIMAL,SOUND\ndog,bark\n",
         "field,description\nname,Name\ncity,Town\nzip,Postcode\n",
+        "Имя,Город\nАнна,Москва\nИван,Тверь\n",
+        "姓名,城市\n张三,北京\n李四,上海\n",
+        "नाम,शहर\nराम,पुणे\n",
+        "Imię,Miasto\nAnna,Kraków\n",
+        "Player,Club\n" + "".join(f"{one}o,Ajax\n{one}a,Roma\n" for one in "BDJLM"),
         "name,zip\nAnn,SW1A\nBob,10115\n",
         "name,city\n\nAnn,Rome\n\nBob,Oslo\n",
     ],
 )
 async def test_data_that_only_resembles_a_doubtful_row_is_sent(groups, text):
     assert len(await rows_of(groups(text))) == len(text.split()) - 1
+
+
+async def test_a_name_may_have_any_word_before_its_kind(groups):
+    assert await rows_of(groups("Student Name,School\nAnn,Eton\n")) == [{"Student Name": "Ann", "School": "Eton"}]
 
 
 @pytest.mark.parametrize(
@@ -167,6 +177,7 @@ async def test_a_doubtful_column_is_refused_until_an_option_settles_it(
         ("0.5", "DECIMAL(23,3)", "DECIMAL(23,3)"),
         ("0.5|10.357019999999999", None, "DOUBLE"),
         ("1.000000000000000056e-01", None, "DOUBLE"),
+        ("0.5|1234.56666666667", None, "DOUBLE"),
         ("1e-300|2.5", None, "DOUBLE"),
         ("10.357019999999999", "DECIMAL(22,2)", "DECIMAL(35,15)"),
         ("0.5", "DOUBLE", "DOUBLE"),

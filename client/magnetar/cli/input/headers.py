@@ -7,6 +7,7 @@ Pure: this module does no I/O.
 """
 
 import re
+from collections import Counter
 from collections.abc import Sequence
 from itertools import zip_longest
 
@@ -22,11 +23,18 @@ _WORDS = """
     username value word year zip
     adresse beschreibung bezeichnung datum kunde land nachname ort stadt vorname
     apellido ciudad cidade cognome descripción naam nom nombre nome país pays prénom ville
+    adres adress ime imię isim jméno kaupunki město miasto nama namn navn nazwa nazwisko név nimi nume oraș şehir
+    soyad stad tên város woonplaats
+    адрес город имя місто название назва наименование описание прізвище страна фамилия фио όνομα πόλη
+    الاسم اسم العنوان المدينة نام شهر שם עיר नाम शहर ชื่อ
+    住所 名前 名字 名称 名稱 国家 地址 城市 姓名 氏名 类别 都市 도시 성명 이름 주소
 """
 _USUAL = frozenset(_WORDS.split())
-_GENERIC = re.compile(r"[a-z]+(_[a-z0-9]+)+|(col|column|field) ?\d+", re.IGNORECASE)
+_GENERIC = re.compile(r"[a-z]+(_[a-z0-9]+)+|(col|column|field) ?\d+|[a-z ]+ (name|id|type)", re.IGNORECASE)
 _LETTERS = ("abcdefghijklmnopqrstuvwxyz", "xyz")
 _DIGIT = re.compile(r"\d")
+REPEATS_MIN = 5
+"""If each value of a column occurs this often, a row of data is unlikely to have another one."""
 
 
 def names_in(row: Sequence[str], below: Sequence[Sequence[str]]) -> int:
@@ -35,12 +43,13 @@ def names_in(row: Sequence[str], below: Sequence[Sequence[str]]) -> int:
     is_lower, is_upper = all(one[0].islower() for one in given), all(map(str.isupper, given))
     reasons = int(len(given) > 1 and ",".join(given).lower() in [",".join(one[: len(given)]) for one in _LETTERS])
     for name, column in zip(row, zip_longest(*below, fillvalue=""), strict=False):
-        values = {one for one in column if one.lower() not in NO_VALUE}
+        values = Counter(one for one in column if one.lower() not in NO_VALUE)
         if name.lower() in NO_VALUE or name in values:
             continue
         reasons += _is_usual(name) and 2 * sum(map(_is_usual, values)) <= len(values)
         reasons += bool(values) and (
             (not _DIGIT.search(name) and all(map(_DIGIT.search, values)))
+            or (len(values) > 1 and min(values.values()) >= REPEATS_MIN)
             or ("@" not in name and all("@" in one for one in values))
             or (is_lower and all(one[0].isupper() for one in values))
             or (is_upper and len(name) > 3 and not any(map(str.isupper, values)))
@@ -51,4 +60,4 @@ def names_in(row: Sequence[str], below: Sequence[Sequence[str]]) -> int:
 def _is_usual(name: str) -> bool:
     words = re.findall(r"[^\W_]+", re.sub(r"(?<=[a-z])(?=[A-Z])", " ", name[:100]).lower().replace("e-mail", "email"))
     is_listed = bool(words) and all(one in _USUAL or one.removesuffix("s") in _USUAL for one in words)
-    return is_listed or bool(_GENERIC.fullmatch(name))
+    return is_listed or name in _USUAL or bool(_GENERIC.fullmatch(name))

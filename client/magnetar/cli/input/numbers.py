@@ -25,7 +25,7 @@ NO_VALUE = frozenset({"", "-", "na", "n/a", "#n/a", "nan", "null", "none", "\\n"
 DIGITS_MAX, WHOLE_DIGITS = 38, 20
 """The precision of SQL's decimals, and the digits before the point that a column keeps for later values."""
 FLOAT_DIGITS = 15
-"""A float holds any number with this many digits."""
+"""A float holds any number with this many digits. R and spreadsheets print no more of them."""
 
 
 class Kind(enum.Enum):
@@ -92,7 +92,7 @@ class Digits(NamedTuple):
         count = len(exact.as_tuple().digits)
         places = count - exact.adjusted() - 1
         is_float = exact in (Decimal(repr(nearest)), Decimal(f"{nearest:.{count - 1}e}"))
-        return cls(max(count - places, 0), max(places, 0), count > FLOAT_DIGITS and places > 9, not is_float)
+        return cls(max(count - places, 0), max(places, 0), count >= FLOAT_DIGITS and places > 9, not is_float)
 
     def merged(self, other: Digits) -> Digits:
         whole, places = max(self.whole, other.whole), max(self.places, other.places)
