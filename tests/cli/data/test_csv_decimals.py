@@ -70,6 +70,34 @@ def test_a_message_with_more_places_than_the_file_is_not_rounded(address, produc
     assert found.to_pylist() == [{"fee": Decimal("150.0000001"), "tip": Decimal("2.1")}]
 
 
+def test_a_file_leaves_the_floats_of_other_messages_as_they_are(address, produce):
+    query = "SELECT size * size * size AS cube, noise * 2 AS noise FROM probes WHERE id < 3 ORDER BY id"
+    with connect(address) as client:
+        with client.producer("probes") as producer:
+            producer.send(b'{"id": 1, "size": 1234.5678901234567, "noise": 0.30000000000000004}')
+            producer.send(b'{"id": 2, "size": 0.5, "noise": 1e-25}')
+        before = read_sql(query, client=client)
+        assert produce("probes", "id,size,price\n3,1.25,0.10\n4,2.5,0.20\n").code == 0
+        assert read_sql(query, client=client) == before
+        assert read_sql("SELECT sum(price) FROM probes", client=client)[0][0].as_py() == Decimal("0.30")
+
+
+def test_a_pipeline_names_the_type_that_holds_a_later_float(magnetar, address, produce, tmp_path):
+    def run(declaration=""):
+        (tmp_path / "rates.py").write_text(
+            f"from magnetar.pipelines import Pipeline\npipeline = Pipeline('rates')\n{declaration}\n"
+            "pipeline.sql('SELECT sum(rate) AS rate FROM rates', to='rate-total')"
+        )
+        return magnetar.run("run", tmp_path / "rates.py", "--no-wait", "-s", address)
+
+    assert (produce("rates", "rate\n0.5\n").code, run().code) == (0, 0)
+    assert produce("rates", f"rate\n{1 / 3000}\n").code == 0
+    assert 'columns={"rate": "DOUBLE"}' in run().err
+    assert run('pipeline.stream("rates", columns={"rate": "DOUBLE"})').code == 0
+    with connect(address) as client, client.reader("rate-total", stop=LATEST) as reader:
+        assert json.loads([*reader][-1].payload) == {"rate": 0.5 + 1 / 3000}
+
+
 def test_fractions_are_refused_if_their_type_cannot_be_recorded(magnetar, address, produce, tmp_path):
     (tmp_path / "other.json").write_text('{"type": "object"}')
     assert magnetar.call("schemas", "register", "taken", tmp_path / "other.json", "-s", address).code == 0

@@ -34,6 +34,7 @@ from magnetar.pipelines._model.row_group import RowGroup
 from magnetar.pipelines._model.topic_schema import NO_RULES, NO_SCHEMA, Shape, TopicSchema, completed
 from magnetar.pipelines._model.value_types import (
     COLUMNS_MAX,
+    DOUBLE,
     JSON,
     NULL,
     OPEN_DECIMAL,
@@ -62,6 +63,8 @@ A plain underscore would not do, because rows from other programs may contain `_
 INDEX, TIME = f"{OWN}index", f"{OWN}time"
 """The names of the two columns that `to_rows` adds: each row's position and its event time."""
 
+_PLACES_MAX = 9
+"""Among CSV rows, a fraction with more places than this and than the files have was sent as a float."""
 _BULK = {b"parsed": b"in bulk"}
 
 FORMAT = 2
@@ -289,11 +292,8 @@ def find_columns(
     inference = partial(Inference, (), {}, may_be_json, is_sample=True)
     sample = [InputRow(row) if isinstance(row, bytes) else row for row in rows]
     columns = TopicColumns({}).with_schema(registered).widened(sample, inference())
-    if mixed := {name for name in registered.results if "JSON" in columns.types.get(name, "")}:
-        # These columns also have rows from before an edit, or from another program.
-        results = {name: type for name, type in registered.results.items() if name not in mixed}
-        registered = replace(registered, results=results, has_decimals=False)
-        return find_columns(sample, time=time, declared=declared, registered=registered)
+    if (results := _unmixed(registered, columns.types)) != registered.results:
+        return find_columns(sample, time=time, declared=declared, registered=replace(registered, results=results))
     columns = columns.declared({name: check_type(name, type) for name, type in (declared or {}).items()}, time)
     if len(columns.types) > COLUMNS_MAX:
         raise InvalidArgument(f"the rows have more than {COLUMNS_MAX} different columns")
@@ -302,6 +302,19 @@ def find_columns(
         found = TopicColumns(timed, fixed=frozenset(timed)).widened(sample, inference())
         columns = replace(columns, units={**found.units, **columns.units})
     return replace(columns, hidden=frozenset())
+
+
+def _unmixed(registered: TopicSchema, types: Mapping[str, str]) -> dict[str, ValueType]:
+    """Corrects the recorded types of the columns that also have rows from before an edit, or from another program."""
+    recorded = registered.results
+    if not registered.has_decimals:
+        return {name: type for name, type in recorded.items() if "JSON" not in types.get(name, "")}
+    found = dict(recorded)
+    for name, type in types.items():
+        places = max(_PLACES_MAX, getattr(recorded.get(name), "scale", 0))
+        if "JSON" in type or getattr(arrow_type(type), "scale", 0) > places:
+            found[name] = DOUBLE
+    return found
 
 
 def to_rows(

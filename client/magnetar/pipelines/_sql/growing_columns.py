@@ -172,7 +172,7 @@ class GrowingColumns:
             if users and self._table is not None:  # All steps share the rows of a table.
                 users = {step.name: step for step in self._steps}
             if stops and row.is_new and any(step.errors == "stop" for step in users.values()):
-                raise StepFailed(f"{fields[used[0]]}; {_remedy(wider, used[0])} ({row.described})", _row=row)
+                raise StepFailed(f"{fields[used[0]]}; {_remedy(wider, used[0], row)} ({row.described})", _row=row)
             if users or not fields:
                 unfit.append((index, fields[used[0]] if used else reason))
             if fields and len(users) < len(self._steps):
@@ -323,11 +323,13 @@ def _is_valid_row(columns: TopicColumns, row: InputRow) -> bool:
     return row.value is not None and (accepts is None or accepts(row.value))
 
 
-def _remedy(columns: TopicColumns, name: str) -> str:
+def _remedy(columns: TopicColumns, name: str, row: InputRow) -> str:
     skip = 'skip such rows with errors="dead-letter"'
     if (type := columns.types.get(name, "JSON")) == "JSON":
         return f"or {skip}"
     wide = "VARCHAR" if columns.is_mirrored and not pa.types.is_nested(arrow_type(type)) else "JSON"
+    if columns.schema.has_decimals and name not in misfits(columns.declared({name: "DOUBLE"}, None), row):
+        wide = "DOUBLE" if type.startswith("DECIMAL") else wide
     return f"declare a type that holds all values, such as columns={json.dumps({name: wide})}, or {skip}"
 
 
