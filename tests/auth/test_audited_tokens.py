@@ -2,9 +2,11 @@
 
 import asyncio
 
+import grpc
 import pytest
 
 from magnetar.client import NotAuthenticated, NotAuthorized
+from magnetar.client._transport.rpc import BROKER_SERVICE
 from testing.broker_fixtures import cluster
 from testing.kafka_acls import AclClient
 from testing.pulsar import Refused
@@ -57,8 +59,17 @@ async def test_a_token_that_has_ended_is_audited_by_its_id_in_every_protocol(sha
 
 
 async def test_a_stream_that_is_refused_unread_has_a_target(shared):
+    login = (("authorization", f"Bearer {await shared.token('app')}"),)
+    credentials = grpc.ssl_channel_credentials(shared.ca.read_bytes())
+    async with grpc.aio.secure_channel(shared.broker.tls_address, credentials) as channel:
+        call = channel.stream_stream(BROKER_SERVICE + "Consume")(iter([b""]), metadata=login, timeout=20)
+        assert b"token:app does not have permission" in await call.read()
+    assert {one["target"] for one in shared.audited(principal="token:app")} == {"*/*/*"}
+
+
+async def test_a_producer_that_tries_to_consume_is_recorded_with_the_subscription(shared):
     await shared.admin.access.grant("token:app", "app-1", "produce")
     with pytest.raises(NotAuthorized):
         async with (await shared.native(await shared.token("app"))).queue_consumer("app-1", subscription="s"):
             pass
-    assert {one["target"] for one in shared.audited(principal="token:app")} == {"*/*/*"}
+    assert {one["target"] for one in shared.audited(principal="token:app")} == {"public/default/app-1 s"}
