@@ -19,7 +19,7 @@ from magnetar.native.parts import BatchSlicer, Part
 from magnetar.shard.dispatch.dispatcher import Deliver
 from magnetar.shard.dispatch.loaded import LoadedBatch
 from magnetar.wire import replicated, selection
-from magnetar.wire.batch import TOMBSTONES, Codec, Columns, MalformedBatch, encode_batch, wrap_kafka_records
+from magnetar.wire.batch import TOMBSTONES, BatchBody, Codec, Columns, MalformedBatch, encode_batch, wrap_kafka_records
 from testing.broker_world import KEYSPACE, PATIENCE_S
 from testing.gateway_world import gateway_for
 from testing.record_batches import KafkaRecord, altered, record_batch
@@ -76,6 +76,14 @@ def test_a_part_has_the_same_messages_as_the_whole_batch_with_a_selection():
             whole, part = unpickled("t", 1, data, *rest), unpickled("t", 1, cut.data, *rest, _sent_part(cut.runs, size))
             assert contents(part) == contents(whole)
             assert contents(pickle.loads(pickle.dumps(part.part(size // 2)))) == contents(whole.part(size // 2))
+
+
+@pytest.mark.parametrize("longest", [200, 300, 70_000])
+def test_short_values_are_sliced_from_columns_of_each_width(longest):
+    values = [b"a", bytes(longest), b"", b"bc", b"def"]
+    data = encode_batch(Columns(values, values), **PRODUCER)
+    body = BatchBody(narrowed(data, 5, [0, 2, 3]).data)
+    assert body.payloads == body.keys == [b"a", b"", b"bc"]
 
 
 def test_the_numbers_of_a_part_alternate_between_absent_and_present_messages():

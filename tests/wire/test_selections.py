@@ -55,6 +55,15 @@ def test_ranges_are_half_open_and_stay_in_the_batch(count: int, pairs: list[tupl
             selection.from_ranges(count, pairs)
 
 
+@pytest.mark.parametrize("number", [0, 1, 2, 32, 33, 100])
+def test_the_ranges_of_a_selection_are_those_that_it_was_made_from(number: int) -> None:
+    for first, length, after in [(0, 1, 1), (7, 2, 0), (64, 9, 5)]:
+        starts = range(first, first + number * (length + 1), length + 1)
+        ranges = [(start, start + length) for start in starts]
+        count = (ranges[-1][1] if ranges else 3) + after
+        assert selection.ranges(selection.from_ranges(count, ranges), count) == ranges
+
+
 def test_all_set_bits_are_written_as_nothing() -> None:
     assert selection.normalise(b"\xff\x07", 11) == selection.ALL == b""
     assert selection.normalise(b"\xff\x03", 11) == b"\xff\x03"

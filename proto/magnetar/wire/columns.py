@@ -180,37 +180,45 @@ class BlockSlicer:
     """Encodes blocks that have some messages of a parsed block, without decoding their values."""
 
     def __init__(self, block: Block) -> None:
-        self._source, self._event_times = block.source, block.event_times
-        self._payload_lengths = block.payload_lengths
-        self._payload_starts = array("I", accumulate(block.payload_lengths, initial=block.payload_start))
-        self._flags = 0 if block.event_times is None else EVENT_TIMES
-        self._others: list[tuple[array[int], array[int]]] = []
-        """The stored lengths and the starts of the keys and of the properties."""
+        flags = 0 if block.event_times is None else EVENT_TIMES
+        self._columns = [_lengths_column(block.payload_lengths)]
         for flag, stored, sizes, start in (
             (KEYS, block.key_lengths, key_sizes(block), block.key_start),
             (PROPERTIES, block.property_lengths, block.property_lengths, block.property_start),
         ):
             if stored is not None and sizes is not None:
-                self._flags |= flag
-                self._others.append((stored, array("I", accumulate(sizes, initial=start))))
+                flags |= flag
+                self._columns += _lengths_column(stored), _values_column(block.source, start, sizes)
+        if block.event_times is not None:
+            self._columns.append(_numbers_column(b"", block.event_times))
+        self._columns.append(_values_column(block.source, block.payload_start, block.payload_lengths))
+        self._header = bytes((flags, 0, 0, 0))
 
     def encode(self, ranges: Sequence[tuple[int, int]]) -> list[bytes]:
-        """Like `encode_block` for the messages in these half-open ranges."""
-        parts = [bytes((self._flags, 0, 0, 0)), _encode_lengths(_numbers_in(self._payload_lengths, ranges))]
-        for lengths, starts in self._others:
-            parts.append(_encode_lengths(_numbers_in(lengths, ranges)))
-            parts += self._values_in(starts, ranges)
-        if self._event_times is not None:
-            parts.append(_encode_event_times(_numbers_in(self._event_times, ranges)))
-        return parts + self._values_in(self._payload_starts, ranges)
-
-    def _values_in(self, starts: array[int], ranges: Sequence[tuple[int, int]]) -> list[bytes]:
-        source = self._source
-        return [source[starts[start] : starts[end]] for start, end in ranges]
+        """Like `encode_block` for the messages in these half-open ranges, but lengths keep their stored width."""
+        parts = [self._header]
+        for prefix, source, starts in self._columns:
+            parts.append(prefix)
+            for start, end in ranges:
+                parts.append(source[starts[start] : starts[end]])
+        return parts
 
 
-def _numbers_in(column: array[int], ranges: Sequence[tuple[int, int]]) -> list[int]:
-    return list(chain.from_iterable([column[start:end] for start, end in ranges]))
+type _Column = tuple[bytes, bytes, Sequence[int]]
+"""The bytes that precede a column, a buffer with its encoded values, and the bounds of each value in that buffer."""
+
+
+def _values_column(source: bytes, start: int, sizes: array[int]) -> _Column:
+    return b"", source, array("I", accumulate(sizes, initial=start))
+
+
+def _lengths_column(lengths: array[int]) -> _Column:
+    return _numbers_column(bytes((lengths.itemsize, 0, 0, 0)), lengths)
+
+
+def _numbers_column(prefix: bytes, numbers: array[int]) -> _Column:
+    encoded = _little_endian(numbers.typecode, numbers)
+    return prefix, encoded, range(0, len(encoded) + 1, numbers.itemsize)
 
 
 def payloads_of(block: Block, mask: bytes | None = None) -> list[bytes]:
@@ -414,7 +422,7 @@ def _advance(position: int, size: int, end: int) -> int:
     return position + size
 
 
-def _little_endian(typecode: str, numbers: list[int]) -> bytes:
+def _little_endian(typecode: str, numbers: Iterable[int]) -> bytes:
     """Encodes numbers as a little-endian array. Raises OverflowError if a number does not fit."""
     column = array(typecode, numbers)
     if sys.byteorder == "big":

@@ -14,6 +14,8 @@ ALL = b""
 _UNPACKED = [bytes(byte >> bit & 1 for bit in range(8)) for byte in range(256)]
 _SELECTED = re.compile(b"\1+")
 _TO_DIGITS = bytes([ord("0"), ord("1")]) + bytes(254)
+_FEW_RANGES_MAX = 32
+"""Up to this many ranges, arithmetic on the bitmap finds them faster than a search in its mask."""
 
 
 class InvalidSelection(ValueError):
@@ -73,8 +75,18 @@ def ranges(selection: bytes, count: int) -> list[tuple[int, int]]:
     """Returns the selected messages as ascending half-open ranges. Raises InvalidSelection."""
     if not selection:
         return [(0, count)]
-    first, mask = _trimmed_mask(selection, count)
-    return [(first + run.start(), first + run.end()) for run in _SELECTED.finditer(mask)]
+    check(selection, count)
+    bits = int.from_bytes(selection, "little")
+    edges = bits ^ (bits << 1)  # A bit for the start of each range, and one for its end.
+    if edges.bit_count() > 2 * _FEW_RANGES_MAX:
+        first, mask = _trimmed_mask(selection, count)
+        return [(first + run.start(), first + run.end()) for run in _SELECTED.finditer(mask)]
+    found = []
+    while edges:
+        edges ^= 1 << (end := edges.bit_length() - 1)
+        edges ^= 1 << (start := edges.bit_length() - 1)
+        found.append((start, end))
+    return found[::-1]
 
 
 def _trimmed_mask(selection: bytes, count: int) -> tuple[int, bytes]:
