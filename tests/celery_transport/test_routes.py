@@ -66,7 +66,6 @@ def test_a_sender_follows_each_change_that_another_service_has_made(service, cli
 
 def test_a_binding_does_not_revive_a_deleted_topic_and_outlasts_deleted_routes(service, client, namespace, monkeypatch):
     monkeypatch.setattr(_route_store, "EXISTS_S", 0)
-    monkeypatch.setattr(_route_store, "FRESH_S", 0)
     queues = [Queue(name, Exchange("events", "topic"), "#") for name in ("kept", "retired")]
     with service() as sender:
         with service() as owner:
@@ -78,6 +77,7 @@ def test_a_binding_does_not_revive_a_deleted_topic_and_outlasts_deleted_routes(s
         client.admin.topics.delete(f"{namespace}/__routes")
         with service() as owner:
             owner.Consumer(queues[1:])
+        time.sleep(_route_store.FRESH_S)  # A consumer waits for this only when it begins to consume.
         sender.Producer().publish("third", exchange="events", routing_key="a")
     assert payloads(client, f"{namespace}/kept") == ["first", "second"]
     assert payloads(client, f"{namespace}/retired") == ["third"]
