@@ -3,7 +3,6 @@
 from google.protobuf.message import DecodeError
 
 from magnetar.wire.batch import MalformedBatch
-from magnetar.wire.pulsar import commands_pb2
 from magnetar.wire.pulsar.extension import decode_details
 
 
@@ -13,6 +12,8 @@ def is_encrypted_batch(details: bytes) -> bool:
     Args:
         details: The message's extension PULSAR.
     """
+    from magnetar.wire.pulsar import commands_pb2  # A server without Pulsar's port rarely needs this large module.
+
     try:
         envelope = commands_pb2.Envelope.FromString(decode_details(details, 1).envelope)
     except DecodeError:
