@@ -33,13 +33,6 @@ BURST_S = 0.005
 COLLECT_S = 0.001
 """After BURST_MESSAGES messages within BURST_S, further messages collect for this long before the loop takes them."""
 
-BUSY_BYTES = 32 << 10
-BUSY_FACTOR = 15
-"""While BUSY_BYTES are unconfirmed and the program ignores its futures, messages collect this many times as long.
-
-The cluster is behind then, and small batches would cost it several times as much for each message.
-"""
-
 BRAKE_S = 0.0005
 """How long `send_nowait` pauses while more than half of `max_pending_bytes` is unconfirmed.
 
@@ -200,6 +193,5 @@ class Producer(Scoped[aio_producer.Producer], Sender[ValueT_contra]):
         if self._burst_messages == BURST_MESSAGES:
             inbox = self._portal().inbox
             if (now := inbox.clock()) - self._burst_began < BURST_S:
-                is_busy = self._inner._router.pending >= BUSY_BYTES and not future._is_built
-                self._window.open(inbox, BUSY_FACTOR * COLLECT_S if is_busy else COLLECT_S)
+                self._window.open(inbox, COLLECT_S)
             self._burst_messages, self._burst_began = 0, now
