@@ -528,7 +528,11 @@ class StreamConsumer(Consumer[ValueT_co]):
     @markcoroutinefunction
     def receive(self, timeout: float | None = None) -> Coroutine[Any, Any, Message[ValueT_co]]:
         """Returns the next message. See `Receiver.receive`."""
-        self._receivers.note()
+        try:
+            if asyncio.current_task() is not self._receivers.latest:
+                self._receivers.note()
+        except RuntimeError:  # The call comes from another thread.
+            self._receivers.note()
         return super().receive(timeout)
 
     @markcoroutinefunction
@@ -550,8 +554,11 @@ class StreamConsumer(Consumer[ValueT_co]):
 
     def ack(self, messages: Message | MessageBatch | MessageId | str) -> Acknowledgement:
         """Acknowledges messages, so that they are not redelivered. See `Consumer.ack`."""
+        receivers = self._receivers
+        if receivers.caller() is receivers.latest and not receivers.is_shared:
+            return super().ack(messages)
         assignment = self._core.assignment
-        if self._receivers.is_cumulative(assignment is not None and assignment.is_calling_this):
+        if receivers.is_cumulative(assignment is not None and assignment.is_calling_this):
             return super().ack(messages)
         return self._ack_only(messages)
 
