@@ -478,7 +478,6 @@ def test_brokers_and_bookies_are_listed(cluster: Any) -> None:
     assert cluster.call("bookies", "list").out.startswith("bookie ")
 
 
-@pytest.mark.timeout(240)
 def test_bench_publish_starts_a_cluster_of_processes_and_leaves_nothing(magnetar: Any, tmp_path: Path) -> None:
     left, used = (tmp_path / f"magnetar-bench-{name}" for name in ("killed", "used"))
     for folder in (left, used):

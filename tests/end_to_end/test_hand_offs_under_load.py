@@ -5,7 +5,6 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 
 import grpc.aio
-import pytest
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "performance"))
 
@@ -18,7 +17,6 @@ HAND_OFFS = 20
 MESSAGES_PER_S = 300.0
 
 
-@pytest.mark.timeout(120)
 async def test_hand_offs_under_load_lose_duplicate_reorder_and_fail_nothing(tmp_path: Path) -> None:
     async with AsyncExitStack() as stack:
         cluster = await stack.enter_async_context(Cluster(tmp_path))

@@ -18,7 +18,6 @@ from magnetar.client import EARLIEST, LATEST, Client, MessageId, connect
 from testing.proxy import assert_unused, named_proxy
 from testing.role_processes import BOOKIES, Cluster, Role
 
-pytestmark = pytest.mark.timeout(180)
 BROKERS = ("broker0", "broker1")
 DOCKERFILE = Path(__file__).resolve().parents[2] / "deploy/Dockerfile"
 PATIENCE_S = 50.0

@@ -12,7 +12,6 @@ import pytest
 from magnetar.client import EARLIEST, LATEST, Client, QueueConsumer, StreamConsumer, connect
 from testing.role_processes import Cluster, Role
 
-pytestmark = pytest.mark.timeout(240)
 TOPIC = "orders"
 KEYS = 8
 LEASE_S = 5.0

@@ -12,9 +12,11 @@ unit tier does not collect the files in `FILES` at all. Without `--tier`, all ti
 Starting a cluster costs more than most tests do, so the unit tier has only the first such test of each file.
 
 The marker `long` is independent of the tiers. Only `make test-all` and `make test-full` run such tests, which are the
-costliest variations of what other tests check. `long_tests.txt` gives it to tests by their ids.
+costliest tests of each feature. `long_tests.txt` gives it to tests by their ids.
 """
 
+from collections import Counter
+from collections.abc import Iterator
 from fnmatch import fnmatch
 from pathlib import Path
 
@@ -112,11 +114,20 @@ CLUSTERS = {"cluster", "four_bookies", "regions", "server", "tiered", "two_booki
 LONG = tuple(
     f"tests/{line}" for line in (TESTS / "long_tests.txt").read_text().splitlines() if line and not line.startswith("#")
 )
+SAMPLED_EVERY = 4
 
 
 def markers_of_file(path: Path) -> set[str]:
     name = path.relative_to(TESTS).as_posix() if path.is_relative_to(TESTS) else ""
     return {marker for marker, patterns in FILES.items() if any(fnmatch(name, pattern) for pattern in patterns)}
+
+
+def long_tests(items: list[pytest.Item]) -> Iterator[pytest.Item]:
+    cases = Counter[str]()
+    for item in items:
+        cases[sampled := item.nodeid.partition("[")[0] + "[*]"] += 1
+        if item.nodeid.startswith(LONG) or (sampled in LONG and cases[sampled] % SAMPLED_EVERY != 1):
+            yield item
 
 
 def tier_of(item: pytest.Item) -> str:
@@ -150,8 +161,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         by_fixture = {marker for marker, names in FIXTURES.items() if not names.isdisjoint(item.fixturenames)}
         for marker in by_file[item.path] | by_fixture:
             item.add_marker(marker)
-        if item.nodeid.startswith(LONG):
-            item.add_marker("long")
+    for item in long_tests(items):
+        item.add_marker("long")
     if wanted := config.getoption("tier"):
         tiers = tiers_of(items)
         # The unit tier skips whole folders, so a unit test in such a folder would run in no tier.

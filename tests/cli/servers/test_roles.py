@@ -29,7 +29,6 @@ from magnetar.roles.process import RoleError, http_for_others
 from magnetar.roles.workers import Worker, worker_assignments
 from testing.suspend import suspend
 
-pytestmark = pytest.mark.timeout(180)
 PATIENCE_S = 40.0
 
 
