@@ -6,6 +6,7 @@ The pages are committed, so that they can be read without building the site. A t
 import inspect
 import re
 import tomllib
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from enum import Enum, EnumType
 from pathlib import Path
@@ -21,6 +22,8 @@ from testing.metric_families import registry_of_all_roles
 ROOT = Path(__file__).resolve().parents[2]
 SETTING = re.compile(r"((?:^# .*\n)+)#?([a-z_]+) = .*$", re.MULTILINE)
 ADVICE = tomllib.loads((ROOT / "docs/site/metrics.toml").read_text())
+COMMON_ARGUMENT_USES_MIN = 8
+SHARED_OPTIONS_MIN = 3
 GUIDES = {
     "access": "security/access",
     "apply": "topics/definitions",
@@ -43,6 +46,8 @@ GUIDES = {
     "why": "topics/troubleshooting",
 }
 
+type Row = tuple[str, str]
+
 
 def table(headings: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     lines = [headings, ["---"] * len(headings), *rows]
@@ -55,26 +60,40 @@ def text(value: str) -> str:
     return re.sub(r"`[^`]*`|[<|\[*]", lambda found: escaped.get(found[0], found[0]), value)
 
 
-def parameter_row(parameter: Any) -> tuple[str, str, str]:
+def parameter_row(parameter: Any) -> Row:
     names = [name if name[0] == "-" else name.upper() for name in (*parameter.opts, *parameter.secondary_opts)]
     default = parameter.default.value if isinstance(parameter.default, Enum) else parameter.default
-    shown = "" if default in (None, "", ()) or isinstance(default, bool) else f"`{default}`"
     kind = parameter.type_descriptor.annotation
-    choices = [one.value for one in kind] if isinstance(kind, EnumType) else []
-    meaning = text(parameter.help) + (f" One of {', '.join(f'`{one}`' for one in choices)}." if choices else "")
-    return ", ".join(f"`{name}`" for name in names), meaning, "Required" if parameter.required else shown
+    sentences = [text(parameter.help)]
+    if isinstance(kind, EnumType):
+        sentences.append(f"One of {', '.join(f'`{one.value}`' for one in kind)}.")
+    if parameter.required and names[0][0] == "-":
+        sentences.append("Required.")
+    elif not parameter.required and default not in (None, "", ()) and not isinstance(default, bool):
+        sentences.append(f"Default: `{default}`.")
+    return ", ".join(f"`{name}`" for name in names), " ".join(sentences)
 
 
-def sections(command: Any, words: tuple[str, ...], common: set[tuple[str, str, str]]) -> Iterator[str]:
-    """Yields the paragraphs about a subcommand, or about a group and its subcommands."""
-    name = " ".join(words)
-    yield f"{'##' if len(words) == 1 else '###'} magnetar {name}"
-    guide = f" See the [guide](../{GUIDES[name]}.md)." if name in GUIDES else ""
-    yield text(inspect.cleandoc(command.help)) + guide
-    if rows := [row for row in map(parameter_row, command.params) if row not in common]:
-        yield table(("Parameter", "Meaning", "Default"), rows)
-    for word, child in getattr(command, "commands", {}).items():
-        yield from sections(child, (*words, word), common)
+def commands_below(group: Any, words: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], Any]]:
+    """Yields each subcommand and group with the words that lead to it, in the order of the page."""
+    for word in getattr(group, "commands", ()) if words else group.list_commands(None):
+        yield (*words, word), group.commands[word]
+        yield from commands_below(group.commands[word], (*words, word))
+
+
+def parameters(rows: list[Row], tables: dict[str, list[Row]], name: str) -> Iterator[str]:
+    """Yields a subcommand's table, and adds it to `tables`. Options that an earlier table has too become a link."""
+    options = [row for row in rows if row[0].startswith("`-")]
+    earlier = max(tables, key=lambda one: len({*tables[one]} & {*options}), default="")
+    shared = [row for row in options if row in tables.get(earlier, ())]
+    if len(shared) < SHARED_OPTIONS_MIN:
+        shared = []
+    tables[name] = [row for row in rows if row not in shared]
+    if tables[name]:
+        yield table(("Parameter", "Meaning"), tables[name])
+    if shared:
+        link = f"[{earlier}](#magnetar-{earlier.replace(' ', '-')})"
+        yield f"It shares these options with {link}: {', '.join(names for names, _ in shared)}."
 
 
 def subcommands() -> Iterator[str]:
@@ -85,10 +104,23 @@ def subcommands() -> Iterator[str]:
     for name in tree.list_commands(None):
         panels.setdefault(tree.commands[name].rich_help_panel, []).append(f"[{name}](#magnetar-{name})")
     yield table(("Purpose", "Subcommands"), [(title, ", ".join(links)) for title, links in panels.items()])
+    uses = Counter(parameter_row(one) for _, command in commands_below(tree) for one in command.params)
+    arguments = [row for row, count in uses.items() if count >= COMMON_ARGUMENT_USES_MIN and row[0][1] != "-"]
+    yield "These arguments have the same meaning in every subcommand that does not describe them:"
+    yield table(("Argument", "Meaning"), arguments)
     # This subcommand has all the common options, and no others.
     common = {parameter_row(one) for one in tree.commands["brokers"].commands["undrain"].params if not one.required}
-    for name in tree.list_commands(None):
-        yield from sections(tree.commands[name], (name,), common)
+    tables: dict[str, list[Row]] = {}
+    for words, command in commands_below(tree):
+        name = " ".join(words)
+        yield f"{'##' if len(words) == 1 else '###'} magnetar {name}"
+        guide = f" See the [guide](../{GUIDES[name]}.md)." if name in GUIDES else ""
+        yield text(inspect.cleandoc(command.help)) + guide
+        positional = [(one.opts[0].upper(), one.required) for one in command.params if one.opts[0][0] != "-"]
+        if positional:
+            yield f"Arguments: `{' '.join(word if required else f'[{word}]' for word, required in positional)}`"
+        rows = [row for row in map(parameter_row, command.params) if row not in common and row not in arguments]
+        yield from parameters(rows, tables, name)
 
 
 def settings() -> Iterator[str]:
