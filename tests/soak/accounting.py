@@ -40,7 +40,10 @@ class _Subscription:
 
 
 class Account:
-    """The messages of one sender, numbered from 0. `report` is called with the kind and the details of a problem."""
+    """The messages of one sender, numbered from 0. `report` is called with the kind and the details of a problem.
+
+    With `key`, all messages have that key.
+    """
 
     def __init__(
         self,
@@ -50,6 +53,7 @@ class Account:
         *,
         is_ordered: bool = True,
         size_bytes: int = 64,
+        key: str | None = None,
     ) -> None:
         self.name = name
         self.redelivered = 0
@@ -57,7 +61,12 @@ class Account:
         self._report = report
         self._is_ordered = is_ordered
         self._size_bytes = size_bytes
+        self._key = key
         self._outcomes = bytearray()
+
+    @property
+    def subscriptions(self) -> list[str]:
+        return list(self._subscriptions)
 
     @property
     def sent(self) -> int:
@@ -67,9 +76,12 @@ class Account:
     def confirmed(self) -> int:
         return self._outcomes.count(CONFIRMED)
 
+    def key_of(self, number: int) -> str:
+        return self._key or key_of(number)
+
     def row(self, number: int) -> Row:
         text = shake_128(f"{self.name}/{number}".encode()).hexdigest(self._size_bytes // 2)
-        return {"n": number, "k": key_of(number), "text": text}
+        return {"n": number, "k": self.key_of(number), "text": text}
 
     def send(self, count: int) -> range:
         """Returns the next numbers. They may or may not arrive, until they are confirmed or withdrawn."""
@@ -96,16 +108,16 @@ class Account:
         if number not in range(self.sent):
             self._problem("invented", name, details)
             return
-        if (row, key) != (self.row(number), key_of(number)):
+        if (row, key) != (self.row(number), self.key_of(number)):
             self._problem("changed", name, f"{details}: {key!r} {row!r:.200}")
         if self._outcomes[number] == WITHDRAWN:
             self._problem("withdrawn", name, details)
         if subscription.states[number] == WAITING:
             subscription.states[number], subscription.id_checksums[number] = RECEIVED, crc32(id.encode())
-            last = subscription.last_of_key.get(key_of(number), -1)
+            last = subscription.last_of_key.get(self.key_of(number), -1)
             if self._is_ordered and number < last:
                 self._problem("reordered", name, f"{details} came after {last}")
-            subscription.last_of_key[key_of(number)] = max(number, last)
+            subscription.last_of_key[self.key_of(number)] = max(number, last)
         elif subscription.id_checksums[number] != crc32(id.encode()):
             self._problem("duplicated", name, details)
         elif subscription.states[number] == ACKED:

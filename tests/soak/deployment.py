@@ -2,17 +2,26 @@
 
 import os
 import sys
+from collections.abc import Iterable
 from datetime import timedelta
 from pathlib import Path
 
 from cluster.harness import METADATA, Cluster, Process, until
 
 from magnetar.client.sync import Client, connect
+from magnetar.metadata import listing
+from magnetar.metadata.backends.etcd import EtcdMetadata
+from magnetar.metadata.model.keyspace import Keyspace
+from magnetar.metadata.store import KeyValue
 from magnetar.node.certificates import new_authority
+from magnetar.node.tls import channel_tls_in
 from testing.certificate_files import write_certificate
 from testing.ports import free_port, free_ports
 
 HOST = "127.0.0.1"
+KEYSPACE = Keyspace("magnetar")
+NODES = {f"bookie{number}": f"host{host}" for number, host in enumerate((0, 1, 2, 2, 0, 1))}
+"""The bookies' hosts. Each has two once bookies were added, so a fault of one bookie leaves three hosts usable."""
 TIMEOUT_S = 120.0
 UNDO_WINDOW_S = 2 * TIMEOUT_S
 """A deletion and its restore may each take TIMEOUT_S. With the default of a day, disk use would not level off."""
@@ -44,7 +53,7 @@ class Deployment(Cluster):
         self.token = ""
         self._authority = new_authority("magnetar", days=365)
         # Linux shares the processors between sessions. In one session, the servers would starve on a busy machine.
-        self._program = [
+        self.program = [
             "setsid",
             "env",
             "-u",
@@ -53,7 +62,7 @@ class Deployment(Cluster):
             str(Path(__file__).with_name("probe.py")),
             str(self.probes),
         ]
-        programs = dict.fromkeys((METADATA, "bookie", "broker"), self._program)
+        programs = dict.fromkeys((METADATA, "bookie", "broker"), self.program)
         super().__init__(folder, bookies=4, brokers=3, kafka=True, pulsar=True, programs=programs)
         names = [*self.processes, *(f"{broker}-tls" for broker in self.brokers), "gateway", "grpc", "console", "peer"]
         self.ports = dict(zip(names, free_ports(len(names)), strict=True))
@@ -100,6 +109,17 @@ class Deployment(Cluster):
         self.processes[name] = Process(name, self.folder / "logs")
         self.bookies.append(name)
 
+    def delay_commits(self, bookies: Iterable[str], delay_s: float) -> None:
+        """Makes each commit of these bookies take that much longer. See `performance/slow_bookie.py`."""
+        for name in bookies:
+            self.data_dir(name).with_suffix(".fsync_s").write_text(str(delay_s))
+
+    async def metadata_items(self) -> list[KeyValue]:
+        """Lists all metadata. Raises MetadataUnavailable."""
+        tls = channel_tls_in(self.pki / "broker")
+        async with await EtcdMetadata.open(f"etcds://{self.at(METADATA)}", tls=lambda: tls) as store:
+            return [item async for item in listing.items(store, KEYSPACE.root)]
+
     def issue_certificates(self) -> None:
         for role in (METADATA, "bookie", "broker", "operator/ann"):
             write_certificate(self.pki / role.partition("/")[0], self._authority, HOST, role=role, cluster="magnetar")
@@ -128,7 +148,7 @@ class Deployment(Cluster):
             east.admin.geo.enable(SWITCHED, "west")
 
     def _command(self, name: str) -> list[str]:
-        return [*self._program, *map(str, self._others[name])] if name in self._others else super()._command(name)
+        return [*self.program, *map(str, self._others[name])] if name in self._others else super()._command(name)
 
     def _settings_of(self, name: str) -> dict[str, object]:
         role = name.rstrip("0123456789")
@@ -137,7 +157,7 @@ class Deployment(Cluster):
         if role != METADATA:
             settings |= {"metadata": f"etcds://{self.at(METADATA)}", "metadata_wait_s": TIMEOUT_S}
         if role == "bookie":
-            settings |= {"memory_bytes": 16 << 20, "gc_interval_s": 20}
+            settings |= {"memory_bytes": 16 << 20, "gc_interval_s": 20, "node": NODES[name]}
         if role == "broker":
             settings |= {"tls_listen": self.at(f"{name}-tls"), "kafka_require_tls": "true", **SHORT_LIVED_LOGS}
             settings |= {"pulsar_require_tls": "true", "segment_s": self.segment_s}

@@ -10,6 +10,7 @@ from random import Random
 
 from cluster.harness import LEASE_S, METADATA
 from soak.growth import add_bookies, raise_policy
+from soak.hosts import slow_host
 from soak.trial import Trial
 
 SURVIVORS = (METADATA, "broker0", "bookie0", "gateway", "console", "query", "peer")
@@ -61,13 +62,14 @@ async def renew_certificates_and_restart(trial: Trial, name: str) -> None:
 
 
 FIRST: list[Fault] = [
-    (kill, METADATA), (kill, "gateway", "peer", "query"), (add_bookies,), (raise_policy,),
+    (kill, METADATA), (kill, "gateway", "peer", "query"), (add_bookies,), (slow_host, "host1"), (raise_policy,),
     (drain_and_rebalance, "bookie2"),
 ]  # fmt: skip
 REPEATED: list[Fault] = [
     (kill, "broker1"), (kill, "broker2", "function"), (kill, "bookie1"), (kill, "broker1", "bookie2"),
     (pause, "broker0"), (pause, "broker2"), (pause, "bookie0"), (pause, METADATA), (pause, "peer"),
     (restart, "bookie3"), (renew_certificates_and_restart, "broker2"), (drain, "broker0"), (drain, "bookie3"),
+    (slow_host, "host2"),
 ]  # fmt: skip
 
 
@@ -94,9 +96,7 @@ def start(trial: Trial, every_s: float, minutes: float) -> None:
         with trial.recording(fault.__name__):
             await fault(trial, *names)
         await rest
-        for name, process in cluster.processes.items():
-            if not process.alive:
-                trial.report(f"{name} exited", f"code {process.exit_code}\n{process.tail()}")
+        trial.report_exits(cluster)
         await asyncio.to_thread(cluster.heal)
 
     trial.sender("faults", inject, 0)

@@ -45,7 +45,7 @@ def publish(
 
 async def send(account: Account, producer: Producer, count: int) -> None:
     numbers = account.send(count)
-    await producer.send_many([payload(account, n) for n in numbers], [key_of(n) for n in numbers])
+    await producer.send_many([payload(account, n) for n in numbers], [account.key_of(n) for n in numbers])
     account.confirm(numbers)
 
 

@@ -17,14 +17,15 @@ import time
 from collections import Counter
 from importlib import import_module
 from itertools import chain, count
+from math import inf
 from pathlib import Path
 from typing import Any
+
+from soak import plants
 
 INTERVAL_S = 5.0
 INTERVALS_PER_CENSUS = 24
 TYPES_MAX = 200
-WITHOUT_TRIMMING = "SOAK_WITHOUT_TRIMMING"
-"""The name of an environment variable."""
 
 
 def probe_every_loop(folder: Path) -> None:
@@ -94,10 +95,10 @@ def shorten_histories(command: str) -> None:
         import_module("magnetar.pipelines._state.store").LOG_BYTES_MIN = 32 << 10
 
 
-def turn_trimming_off() -> None:
-    """Plants a bug that the check of the ledgers' ages must report."""
-    trimmer = import_module("magnetar.managed_log.trimming").Trimmer
-    trimmer.may_trim = False
+def allow_delays() -> None:
+    """Lets `Deployment.delay_commits` slow this bookie down."""
+    [folder] = (one.removeprefix("data_dir=") for one in sys.argv if one.startswith("data_dir="))
+    import_module("performance.slow_bookie").limit_commits(inf, Path(f"{folder}.fsync_s"))
 
 
 if __name__ == "__main__":
@@ -105,6 +106,9 @@ if __name__ == "__main__":
 
     probe_every_loop(Path(sys.argv.pop(1)))
     shorten_histories(sys.argv[1])
-    if sys.argv[1] == "broker" and os.environ.get(WITHOUT_TRIMMING):
-        turn_trimming_off()
+    if sys.argv[1] == "bookie":
+        allow_delays()
+    if sys.argv[1] == "broker":
+        for name in os.environ.get(plants.VARIABLE, "").split():
+            plants.PLANTS[name]()
     main()

@@ -6,12 +6,15 @@ traceback, or if the cluster is not healthy at the end. It continues after a fai
 `report.txt`, `samples.jsonl`, `logs/` and `probes/`.
 
 The cluster has TLS, access control, short retention, tiered storage, a peer cluster, Kafka clients, a gateway and
-pipelines. Topics and clients come and go, and each fault kills, pauses, restarts or drains a process. Only a run of at
-least 45 minutes checks that memory, tasks, threads, file descriptors, metadata and disk use level off. The run does not
-cover etcd, network partitions, failovers to the peer, table sinks or PostgreSQL mirrors.
+pipelines. Topics and clients come and go, and each fault kills, pauses, restarts or drains a process, or makes a host
+slow (`hosts.py`). Only a run of at least 45 minutes checks that memory, tasks, threads, file descriptors, metadata and
+disk use level off, and that the situation of each check has occurred. The run does not cover etcd, network partitions,
+failovers to the peer, table sinks or PostgreSQL mirrors.
 
 Some clients are blocking (`blocking.py`) or relayed (`relayed.py`), deletions are undone (`mistakes.py`), and
 subscriptions are paused (`pauses.py`). The cluster gains bookies, and a replication policy is raised (`growth.py`).
+A fair queue serves a large tenant and several small ones (`fair.py`). A second cluster has the default retention on
+small disks (`yielding.py`), which need root and 2 GiB of memory.
 
 `TOPICS=500` sets the number of additional topics that native, Kafka and Pulsar clients keep active (`many_topics.py`).
 `FILL_GB=3` sets the data that is stored first (`filling.py`). Its three copies need 9 GB of disk.
@@ -33,15 +36,30 @@ from pathlib import Path
 from statistics import median
 
 import structlog
-from soak import churn, faults, filling, growth, levelling, many_topics, native, protocols, sampling
+from soak import (
+    churn,
+    fair,
+    faults,
+    filling,
+    growth,
+    hosts,
+    levelling,
+    many_topics,
+    native,
+    plants,
+    protocols,
+    sampling,
+    yielding,
+)
 from soak.accounting import Account
 from soak.blocking import blocking
 from soak.deployment import TIMEOUT_S, Deployment
 from soak.ledger_ages import LATE_S_MAX, LedgerAges
 from soak.mistakes import mistakes
 from soak.pauses import pauses
-from soak.probe import WITHOUT_TRIMMING, probe_every_loop
+from soak.probe import probe_every_loop
 from soak.relayed import relayed
+from soak.small_cluster import SmallCluster
 from soak.trial import Trial
 
 from magnetar.client import connect
@@ -71,11 +89,14 @@ async def sample_once(trial: Trial, samples: list[levelling.Sample], ages: Ledge
         print(json.dumps({"time": time.strftime("%T"), **found}), file=file)
 
 
-async def run(trial: Trial, options: argparse.Namespace) -> None:
+async def run(trial: Trial, small: SmallCluster, options: argparse.Namespace) -> None:
     minutes, topics, is_long = options.minutes, options.topics, options.minutes >= JUDGED_MINUTES_MIN
     samples: list[levelling.Sample] = []
     ages = LedgerAges(options.retention_s, trial.cluster.segment_s, options.late_s)
     sample = partial(sample_once, trial, samples, ages)
+    small_disks = yielding.Yielding(trial, small)
+    with trial.recording("the start of the topics on small disks"):
+        await small_disks.start()
     with trial.recording("filling"):
         await filling.fill(trial, options.fill_gb)
     for application in (
@@ -86,6 +107,7 @@ async def run(trial: Trial, options: argparse.Namespace) -> None:
         relayed,
         mistakes,
         pauses,
+        fair.fair,
     ):
         with trial.recording(application.__name__):
             await application(trial)
@@ -100,13 +122,16 @@ async def run(trial: Trial, options: argparse.Namespace) -> None:
     if is_long and topics and not ages.deleted:
         trial.report("retention was not checked", "no ledger of the many topics was seen to be deleted")
     await finish(trial)
+    judge_situations(trial, is_long=is_long)
+    with trial.recording("reading the unfinished messages on small disks"):
+        await small_disks.verify()
     with trial.recording("reading the filled topics"):
         await filling.verify(trial, options.fill_gb)
     with trial.recording("the check of added bookies and copies"):
         await growth.verify(trial)
     with trial.recording("the last health check"):
         await wait_until_healthy(trial)
-    for name, process in trial.cluster.processes.items():
+    for name, process in (*trial.cluster.processes.items(), *small.processes.items()):
         if count := len(TRACEBACK.findall(process.log.read_text(errors="replace"))):
             trial.report(f"traceback in {name}", f"{count} in {process.log}")
 
@@ -149,6 +174,13 @@ def judge_resources(trial: Trial, samples: list[levelling.Sample], *, is_long: b
             trial.report(f"{series} did not level off", problem)
 
 
+def judge_situations(trial: Trial, *, is_long: bool) -> None:
+    for situation in (*hosts.SITUATIONS, *yielding.SITUATIONS, *fair.SITUATIONS):
+        trial.say(f"{trial.situations[situation]:,} times: {situation}")
+        if is_long and not trial.situations[situation]:
+            trial.report("a situation did not occur", situation)
+
+
 async def finish(trial: Trial) -> None:
     """Stops the senders, waits for their messages, and stops the receivers."""
     trial.ending.set()
@@ -176,13 +208,13 @@ async def wait_until_healthy(trial: Trial) -> None:
         await asyncio.sleep(2)
 
 
-async def main(cluster: Deployment, options: argparse.Namespace) -> int:
+async def main(cluster: Deployment, small: SmallCluster, options: argparse.Namespace) -> int:
     asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(THREADS))
     async with connect(timeout=TIMEOUT_S) as client:
         trial = Trial(cluster, client, options.seed)
         trial.say(f"seed {options.seed}, folder {cluster.folder}")
         try:
-            await run(trial, options)
+            await run(trial, small, options)
         finally:
             trial.ending.set()  # After Ctrl-C, a sender whose cleanup fails would otherwise start another round.
         trial.say(f"FAILED: {dict(trial.findings)}" if trial.findings else "passed")
@@ -197,14 +229,19 @@ if __name__ == "__main__":
     parser.add_argument("--fill-gb", type=float, default=3, help="the data that is stored before the run")
     parser.add_argument("--retention-s", type=float, default=many_topics.RETENTION_S, help="of the active topics")
     parser.add_argument("--late-s", type=float, default=LATE_S_MAX, help="how long a ledger may outlive its retention")
-    parser.add_argument("--without-trimming", action="store_true", help="plants a bug, so the run must fail")
+    parser.add_argument("--plant", nargs="+", default=(), choices=plants.PLANTS, help="bugs that make the run fail")
     parser.add_argument("--seed", type=int, default=random.randrange(1 << 32), help="repeats the order of the faults")
     parser.add_argument("--folder", type=Path, default=Path("build/soak", time.strftime("%Y%m%d-%H%M%S")))
     arguments = parser.parse_args()
-    os.environ[WITHOUT_TRIMMING] = "1" if arguments.without_trimming else ""
+    if os.geteuid():
+        parser.error("the small disks cannot be mounted: run this as root")
+    os.environ[plants.VARIABLE] = " ".join(arguments.plant)
     arguments.folder.joinpath("logs").mkdir(parents=True)
     logging.basicConfig(filename=arguments.folder / "logs/clients.log", format="%(asctime)s %(name)s %(message)s")
     structlog.configure(logger_factory=structlog.stdlib.LoggerFactory())
-    with Deployment(arguments.folder.resolve(), arguments.topics) as deployment:
+    with (
+        Deployment(arguments.folder.resolve(), arguments.topics) as deployment,
+        SmallCluster(deployment.folder / "small", deployment.program) as small_cluster,
+    ):
         probe_every_loop(deployment.probes)
-        sys.exit(asyncio.run(main(deployment, arguments)))
+        sys.exit(asyncio.run(main(deployment, small_cluster, arguments)))

@@ -6,18 +6,14 @@ from pathlib import Path
 
 import psutil
 from cluster.harness import METADATA
-from soak.deployment import Deployment
+from soak.deployment import KEYSPACE, Deployment
 from soak.faults import SURVIVORS
 from soak.levelling import FULLEST_BOOKIE, OTHER_BOOKIES, by_rank
 from soak.records import Records, divide
 
-from magnetar.metadata import listing
-from magnetar.metadata.backends.etcd import EtcdMetadata
-from magnetar.metadata.model.keyspace import KeyKind, Keyspace
+from magnetar.metadata.model.keyspace import KeyKind
 from magnetar.metadata.store import MetadataUnavailable
-from magnetar.node.tls import channel_tls_in
 
-KEYSPACE = Keyspace("magnetar")
 PER_PROCESS = ("memory", "descriptors", "threads", "tasks")
 KEPT = "disk kept for undo"
 """The sum over all bookies."""
@@ -47,7 +43,7 @@ async def sample(cluster: Deployment) -> tuple[dict[str, int], Records | None]:
             found[f"threads {name}"] = process.num_threads()
             found[f"tasks {name}"] = int((cluster.probes / f"{pid}.json").read_text())
     try:
-        records = await _metadata(cluster)
+        records = divide(KEYSPACE, await cluster.metadata_items())
     except MetadataUnavailable:
         return found, None
     apart = records.filled_bytes + records.kept_bytes
@@ -62,12 +58,6 @@ def cpu_s() -> float:
         with suppress(psutil.NoSuchProcess):
             total += sum(process.cpu_times()[:4])
     return total
-
-
-async def _metadata(cluster: Deployment) -> Records:
-    tls = channel_tls_in(cluster.pki / "broker")
-    async with await EtcdMetadata.open(f"etcds://{cluster.at(METADATA)}", tls=lambda: tls) as store:
-        return divide(KEYSPACE, [item async for item in listing.items(store, KEYSPACE.root)])
 
 
 def _disk_bytes(folder: Path) -> int:

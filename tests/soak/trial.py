@@ -12,6 +12,7 @@ from random import Random
 from typing import Any
 
 import httpx
+from cluster.harness import Cluster
 from soak.accounting import Account
 from soak.deployment import TIMEOUT_S, Deployment
 
@@ -37,6 +38,8 @@ class Trial:
         self.accounts: list[Account] = []
         self.findings: Counter[str] = Counter()
         self.rounds: Counter[str] = Counter()
+        self.situations: Counter[str] = Counter()
+        """How often each situation has occurred without which a check could not fail."""
         self.senders: list[asyncio.Task[None]] = []
         self.receivers: list[asyncio.Task[None]] = []
         self.ending = asyncio.Event()
@@ -52,6 +55,11 @@ class Trial:
         self.findings[kind] += 1
         if self.findings[kind] <= EXAMPLES_MAX:
             self.say(f"FAILED {kind}: {details}")
+
+    def report_exits(self, cluster: Cluster) -> None:
+        for name, process in cluster.processes.items():
+            if not process.alive:
+                self.report(f"{name} exited", f"code {process.exit_code}, see {process.log}\n{process.tail()}")
 
     @contextmanager
     def recording(self, name: str) -> Iterator[None]:
