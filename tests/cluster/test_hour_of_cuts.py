@@ -185,6 +185,7 @@ async def test_cuts_and_kills_lose_nothing_and_leave_nothing_behind(cluster: Clu
     stream, keyed, queue = traffic.subscriptions
     with cluster.connect(TIMEOUT_S) as admin:
         admin.admin.topics.create(TOPIC)
+        admin.admin.topics.policy(TOPIC, retention=0)  # The default would keep the sealed shards for a week.
         hour = Hour(cluster, Operator.of(admin, TOPIC), traffic)
         async with (
             connect(cluster.servers, timeout=TIMEOUT_S) as client,

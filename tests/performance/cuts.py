@@ -170,6 +170,7 @@ async def size_at_rest(cluster: Cluster) -> tuple[int, int]:
 async def measure(cluster: Cluster, client: Client, calls: Calls, splits: int, turns: int, rate: float) -> Figures:
     """Raises AssertionError if anything was lost, duplicated or reordered, MagnetarError if a client saw an error."""
     await client.admin.topics.create(TOPIC)
+    await client.admin.topics.policy(TOPIC, retention=0)  # The default would keep the sealed shards for a week.
     load = KeyedLoad(rate)
     stream = client.stream_consumer(TOPIC, subscription="stream", start=EARLIEST)
     queues = [client.queue_consumer(TOPIC, subscription="queue", key_ordered=True, start=EARLIEST) for _ in range(2)]
