@@ -34,8 +34,9 @@ def stream(
 ) -> DataFrame:
     """Reads the rows of a topic as a Spark stream, starting at the first message.
 
-    The columns come from the topic's schema and first rows. The columns `_key`, `_time`, `_shard` and `_offset` hold
-    the metadata of the message. If a row does not fit the columns or has a new field, its text is put in `_payload`.
+    The columns come from the topic's schema, and its first and newest rows. The columns `_key`, `_time`, `_shard` and
+    `_offset` hold the metadata of the message. If a row does not fit the columns or has a new field, its text is put in
+    `_payload`.
 
     If the topic has a schema or recorded types, or `columns` is given, Spark's executors convert the messages with this
     package, and the column `_deleted` marks deletions.

@@ -10,6 +10,7 @@ import pytest
 from magnetar.client import InvalidArgument, Schema, SchemaMismatch, connect
 from magnetar.pipelines._model.functions import InputRow
 from magnetar.pipelines._model.schema_columns import columns_in
+from magnetar.pipelines._tools import engine_topic
 from magnetar.pipelines._tools.engine_columns import FLINK, SPARK, columns_of
 from magnetar.pipelines._tools.engine_topic import EngineTopic, describe_topic
 from magnetar.pipelines._tools.flink_table import flink_table
@@ -128,6 +129,25 @@ async def test_flink_reads_a_compacted_topic_as_a_table_unless_its_history_is_wa
     choices = [(plans, None), (plans, False), (signups, None), (signups, True)]
     are_tables = ["upsert-kafka" in flink_table(topic, None, "", by_key=by_key) for topic, by_key in choices]
     assert are_tables == [True, False, False, True]
+
+
+@pytest.mark.process
+@pytest.mark.parametrize("partitions", [1, 3])
+async def test_the_columns_include_what_only_the_newest_rows_have(address, monkeypatch, partitions):
+    topic = f"grown{partitions}"
+    async with connect(address) as client:
+        await client.admin.topics.create(topic, partitions=partitions)
+        async with client.producer(topic) as producer:
+            await producer.send_many([b'{"price": 1}'] * 300, keys=[str(number) for number in range(300)])
+            await producer.send(b'{"price": 19.99, "coupon": "a"}', key="0")
+        assert len((await describe_topic(client, topic)).rows) == 301
+        monkeypatch.setattr(engine_topic, "INSPECTED_ROWS", 30)
+        described = await describe_topic(client, topic)
+    assert len(described.rows) == 60
+    assert "`coupon`" in flink_table(described, None, "")
+    [batch] = SparkRows(described)([pa.record_batch({"value": [b'{"price": 19.99, "coupon": "a"}']})])
+    [row] = batch.to_pylist()
+    assert (float(row["price"]), row["coupon"], row["_payload"]) == (19.99, "a", None)
 
 
 @pytest.mark.process

@@ -4,8 +4,9 @@ import json
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from itertools import repeat
+from typing import Any
 
-from magnetar.client import EARLIEST, LATEST, Client, Message, Schema, SchemaMismatch
+from magnetar.client import EARLIEST, LATEST, Client, Message, Reader, Schema, SchemaMismatch
 from magnetar.client._tooling.consumers import first_published_us
 from magnetar.client._tooling.messages import columns_of, run_at
 from magnetar.client._tooling.schemas import value_as_json
@@ -81,9 +82,29 @@ def by_batch(messages: Sequence[Message], *, joins_singles: bool = False) -> Ite
 
 async def first_rows(client: Client, topic: str, count: int = SAMPLE_ROWS) -> list[InputRow]:
     """Reads the first stored rows of a topic, from which its columns are inferred."""
+    return await _sample(client.reader(topic, start=EARLIEST, stop=LATEST, schema=Schema.any()), count)
+
+
+async def newest_rows(client: Client, topic: str, first: Sequence[InputRow], count: int) -> list[InputRow]:
+    """Reads about `count` of the newest rows, in equal parts from the open shards, except for those in `first`."""
+    read_to = {row.shard: row.offset + 1 for row in first}
+    unread = {
+        one.shard: offsets
+        for one in (await client.admin.topics.describe(topic)).shards
+        if one.state == "OPEN" and (offsets := range(max(one.start_offset, read_to.get(one.shard, 0)), one.end_offset))
+    }
+    if not unread:
+        return []
+    part = max(count // len(unread), 1)
+    starts = {shard: offsets[-part:].start for shard, offsets in unread.items()}
+    reader = client.reader(topic, start=starts, stop=LATEST, shards=starts, schema=Schema.any())
+    return await _sample(reader, 2 * part * len(starts))  # More messages may have arrived in the meantime.
+
+
+async def _sample(reader: Reader[Any], count: int) -> list[InputRow]:
     found: list[InputRow] = []
     size = 0
-    async with client.reader(topic, start=EARLIEST, stop=LATEST, schema=Schema.any()) as reader:
+    async with reader:
         async for message in reader:
             if not message.payload and NOTICE in message.properties:
                 continue  # Debezium's heartbeats would fill the sample of a table that was idle.

@@ -14,12 +14,14 @@ from magnetar.pipelines._model.functions import InputRow
 from magnetar.pipelines._model.json_values import DELETIONS
 from magnetar.pipelines._model.schema_columns import columns_in
 from magnetar.pipelines._model.value_types import is_plain
-from magnetar.pipelines._runtime.rows import first_rows
+from magnetar.pipelines._runtime.rows import first_rows, newest_rows
 from magnetar.pipelines._runtime.samples import result_types
 from magnetar.pipelines._tools.engine_columns import columns_of
 
 INSPECTED_ROWS = 50_000
 """A job cannot widen a column while it runs, so more rows are inspected than for a pipeline."""
+NEWEST_ROWS = 10_000
+"""The newest rows have the fields that were added after the first rows, so that a restarted job gets them."""
 
 
 class EngineTopic(NamedTuple):
@@ -27,7 +29,7 @@ class EngineTopic(NamedTuple):
 
     Attributes:
         name: The name that Kafka clients use.
-        rows: The first rows, without deletions.
+        rows: The first and the newest rows, without deletions.
         schemas: The schemas of the messages by id, each with the schemas that it refers to. The newest is last. This is
             empty for plain JSON.
     """
@@ -50,7 +52,8 @@ async def describe_topic(client: Client, topic: str, declared: Mapping[str, str]
     """Describes a topic with these declared column types. Raises InvalidArgument or TopicNotFound."""
     registered = await _schema_ids(client, topic := full_topic(topic))
     first = await first_rows(client, topic, INSPECTED_ROWS)
-    rows = [row for row in first if row.payload not in DELETIONS]
+    last = await newest_rows(client, topic, first, min(NEWEST_ROWS, len(first)))  # Large rows make `first` shorter.
+    rows = [row for row in (*first, *last) if row.payload not in DELETIONS]
     used = {schema_id_of(row.sent) for row in rows if row.sent is not None}
     ids = [*sorted(used - {*registered}), *registered] if used or not rows else []
     found = await schemas_by_id(client, ids)
