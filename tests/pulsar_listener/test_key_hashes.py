@@ -22,7 +22,9 @@ def test_the_hashes_have_their_published_values():
 
 
 @pytest.mark.parametrize("partitions", [3, 4])
-async def test_a_key_gets_the_same_partition_and_slot_as_from_the_python_client(native, pulsar_client, partitions):
+async def test_a_key_gets_the_same_partition_and_slot_as_from_the_python_client(
+    native, pulsar_client, broker, caplog, partitions
+):
     def publish():
         producer = pulsar_client.create_producer("t")
         for key in KEYS:
@@ -43,6 +45,7 @@ async def test_a_key_gets_the_same_partition_and_slot_as_from_the_python_client(
             message = await reader.receive()
             places[message.key].add((message.id.shard, *message.batch.slots[message.index : message.index + 1]))
     assert [len(places[key]) for key in KEYS] == [1] * len(KEYS)
+    assert "loses its order" not in caplog.text + str(broker.protocols[-1].notices())
 
 
 async def test_compaction_does_not_take_such_keys_for_native_ones(native, broker):

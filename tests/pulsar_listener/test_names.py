@@ -1,5 +1,7 @@
 """Any text is a name for Pulsar's clients, and patterns and readers follow the topics."""
 
+import logging
+
 import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
@@ -79,6 +81,25 @@ async def test_a_reader_stops_automatic_scaling_but_an_administrator_can_still_s
     await raw.producer("pinned")
     with pytest.raises(MagnetarError, match="Pulsar clients"):
         await native.admin.topics.split("pinned")
+
+
+async def test_keys_from_both_kinds_of_producers_are_reported(raw, native, broker, caplog):
+    async def warns(key):
+        caplog.clear()
+        async with native.producer("t") as producer:
+            await producer.send(b"x", key=key)
+        return "loses its order" in caplog.text, any("loses its order" in one for one in broker.protocols[-1].notices())
+
+    caplog.set_level(logging.WARNING, "magnetar.client")
+    await native.admin.topics.create("t", partitions=2)
+    await raw.producer("t-partition-0")
+    await raw.publish(b"x")
+    await raw.sync()
+    assert not (await broker.topics.get("public/default/t")).has_pulsar_keys
+    await raw.publish(b"x", key=b"k")
+    await raw.sync()
+    assert await warns(None) == (False, False)
+    assert await warns("k") == (True, True)
 
 
 async def test_a_native_client_is_told_the_escaped_name(native):

@@ -200,8 +200,7 @@ class Topics(_PolicyScope, CompactionCalls, UndoCalls):
     async def share(self, topic: str, *, dry_run: bool = False) -> bool:
         """Lets all producers publish to an exclusive topic again.
 
-        The exclusive producer gets ProducerFenced once another producer publishes to one of its shards. The call
-        also ends the reservation of the topic's keys for Pulsar's clients or for the others.
+        The exclusive producer gets ProducerFenced once another producer publishes to one of its shards.
 
         Args:
             topic: The topic name.

@@ -33,7 +33,7 @@ LEASE_ACTION_CHECK: LeaseAction
 LEASE_ACTION_RETURN: LeaseAction
 
 class Layout(_message.Message):
-    __slots__ = ("topic", "epoch", "shards", "created_us", "requires_keys", "knows_finished", "batch_bytes_max", "message_bytes_max", "has_partitions", "partition_shards", "key_partitions")
+    __slots__ = ("topic", "epoch", "shards", "created_us", "requires_keys", "knows_finished", "batch_bytes_max", "message_bytes_max", "has_partitions", "has_pulsar_keys", "partition_shards", "key_partitions")
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     SHARDS_FIELD_NUMBER: _ClassVar[int]
@@ -43,6 +43,7 @@ class Layout(_message.Message):
     BATCH_BYTES_MAX_FIELD_NUMBER: _ClassVar[int]
     MESSAGE_BYTES_MAX_FIELD_NUMBER: _ClassVar[int]
     HAS_PARTITIONS_FIELD_NUMBER: _ClassVar[int]
+    HAS_PULSAR_KEYS_FIELD_NUMBER: _ClassVar[int]
     PARTITION_SHARDS_FIELD_NUMBER: _ClassVar[int]
     KEY_PARTITIONS_FIELD_NUMBER: _ClassVar[int]
     topic: str
@@ -54,9 +55,10 @@ class Layout(_message.Message):
     batch_bytes_max: int
     message_bytes_max: int
     has_partitions: bool
+    has_pulsar_keys: bool
     partition_shards: _containers.RepeatedScalarFieldContainer[int]
     key_partitions: int
-    def __init__(self, topic: _Optional[str] = ..., epoch: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[ShardLocation, _Mapping]]] = ..., created_us: _Optional[int] = ..., requires_keys: bool = ..., knows_finished: bool = ..., batch_bytes_max: _Optional[int] = ..., message_bytes_max: _Optional[int] = ..., has_partitions: bool = ..., partition_shards: _Optional[_Iterable[int]] = ..., key_partitions: _Optional[int] = ...) -> None: ...
+    def __init__(self, topic: _Optional[str] = ..., epoch: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[ShardLocation, _Mapping]]] = ..., created_us: _Optional[int] = ..., requires_keys: bool = ..., knows_finished: bool = ..., batch_bytes_max: _Optional[int] = ..., message_bytes_max: _Optional[int] = ..., has_partitions: bool = ..., has_pulsar_keys: bool = ..., partition_shards: _Optional[_Iterable[int]] = ..., key_partitions: _Optional[int] = ...) -> None: ...
 
 class ShardLocation(_message.Message):
     __slots__ = ("shard_id", "first_slot", "last_slot", "state", "parents", "owner")

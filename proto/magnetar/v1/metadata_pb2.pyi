@@ -110,12 +110,6 @@ class TopicPurpose(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     TOPIC_PURPOSE_DEAD_LETTERS: _ClassVar[TopicPurpose]
     TOPIC_PURPOSE_SCHEDULE: _ClassVar[TopicPurpose]
 
-class KeySenders(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
-    __slots__ = ()
-    KEY_SENDERS_UNSPECIFIED: _ClassVar[KeySenders]
-    KEY_SENDERS_PULSAR: _ClassVar[KeySenders]
-    KEY_SENDERS_OTHERS: _ClassVar[KeySenders]
-
 class ReplicationState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
     REPLICATION_STATE_UNSPECIFIED: _ClassVar[ReplicationState]
@@ -194,9 +188,6 @@ LINK_STATE_LEAVING: LinkState
 TOPIC_PURPOSE_UNSPECIFIED: TopicPurpose
 TOPIC_PURPOSE_DEAD_LETTERS: TopicPurpose
 TOPIC_PURPOSE_SCHEDULE: TopicPurpose
-KEY_SENDERS_UNSPECIFIED: KeySenders
-KEY_SENDERS_PULSAR: KeySenders
-KEY_SENDERS_OTHERS: KeySenders
 REPLICATION_STATE_UNSPECIFIED: ReplicationState
 REPLICATION_STATE_ADDING: ReplicationState
 REPLICATION_STATE_COPIED: ReplicationState
@@ -802,7 +793,7 @@ class Policy(_message.Message):
     def __init__(self, scaling: _Optional[_Union[ScalingPolicy, _Mapping]] = ..., keeping: _Optional[_Union[KeepingPolicy, _Mapping]] = ..., tiering: _Optional[_Union[TieringPolicy, _Mapping]] = ..., placement: _Optional[_Union[PlacementPolicy, _Mapping]] = ..., geo: _Optional[_Union[GeoPolicy, _Mapping]] = ...) -> None: ...
 
 class TopicRecord(_message.Message):
-    __slots__ = ("topic", "layout_epoch", "shards", "created_us", "deleting", "scaling", "cuts", "by_use", "policy", "keeping", "purpose", "source", "partitions", "kafka_settings", "exact_retention", "lost_tails", "tiering", "placement", "restoring", "geo", "link", "created_by", "exclusive_epoch", "exclusive", "used_by_pulsar", "is_partitioned", "key_senders", "has_kafka_placement", "restored_from", "hidden_from_patterns", "former_shards", "replication_factor")
+    __slots__ = ("topic", "layout_epoch", "shards", "created_us", "deleting", "scaling", "cuts", "by_use", "policy", "keeping", "purpose", "source", "partitions", "kafka_settings", "exact_retention", "lost_tails", "tiering", "placement", "restoring", "geo", "link", "created_by", "exclusive_epoch", "exclusive", "used_by_pulsar", "is_partitioned", "has_pulsar_keys", "has_kafka_placement", "restored_from", "hidden_from_patterns", "former_shards", "replication_factor")
     class KafkaSettingsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -836,7 +827,7 @@ class TopicRecord(_message.Message):
     EXCLUSIVE_FIELD_NUMBER: _ClassVar[int]
     USED_BY_PULSAR_FIELD_NUMBER: _ClassVar[int]
     IS_PARTITIONED_FIELD_NUMBER: _ClassVar[int]
-    KEY_SENDERS_FIELD_NUMBER: _ClassVar[int]
+    HAS_PULSAR_KEYS_FIELD_NUMBER: _ClassVar[int]
     HAS_KAFKA_PLACEMENT_FIELD_NUMBER: _ClassVar[int]
     RESTORED_FROM_FIELD_NUMBER: _ClassVar[int]
     HIDDEN_FROM_PATTERNS_FIELD_NUMBER: _ClassVar[int]
@@ -868,13 +859,13 @@ class TopicRecord(_message.Message):
     exclusive: bool
     used_by_pulsar: bool
     is_partitioned: bool
-    key_senders: KeySenders
+    has_pulsar_keys: bool
     has_kafka_placement: bool
     restored_from: _containers.RepeatedScalarFieldContainer[str]
     hidden_from_patterns: bool
     former_shards: _containers.RepeatedCompositeFieldContainer[FormerShard]
     replication_factor: int
-    def __init__(self, topic: _Optional[str] = ..., layout_epoch: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[LayoutShard, _Mapping]]] = ..., created_us: _Optional[int] = ..., deleting: bool = ..., scaling: _Optional[_Union[Scaling, _Mapping]] = ..., cuts: _Optional[_Iterable[_Union[Cut, _Mapping]]] = ..., by_use: bool = ..., policy: _Optional[_Union[ScalingPolicy, _Mapping]] = ..., keeping: _Optional[_Union[KeepingPolicy, _Mapping]] = ..., purpose: _Optional[_Union[TopicPurpose, str]] = ..., source: _Optional[str] = ..., partitions: _Optional[int] = ..., kafka_settings: _Optional[_Mapping[str, str]] = ..., exact_retention: bool = ..., lost_tails: _Optional[_Iterable[_Union[LostTail, _Mapping]]] = ..., tiering: _Optional[_Union[TieringPolicy, _Mapping]] = ..., placement: _Optional[_Union[PlacementPolicy, _Mapping]] = ..., restoring: _Optional[str] = ..., geo: _Optional[_Union[GeoPolicy, _Mapping]] = ..., link: _Optional[_Union[TopicLink, _Mapping]] = ..., created_by: _Optional[str] = ..., exclusive_epoch: _Optional[int] = ..., exclusive: bool = ..., used_by_pulsar: bool = ..., is_partitioned: bool = ..., key_senders: _Optional[_Union[KeySenders, str]] = ..., has_kafka_placement: bool = ..., restored_from: _Optional[_Iterable[str]] = ..., hidden_from_patterns: bool = ..., former_shards: _Optional[_Iterable[_Union[FormerShard, _Mapping]]] = ..., replication_factor: _Optional[int] = ...) -> None: ...
+    def __init__(self, topic: _Optional[str] = ..., layout_epoch: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[LayoutShard, _Mapping]]] = ..., created_us: _Optional[int] = ..., deleting: bool = ..., scaling: _Optional[_Union[Scaling, _Mapping]] = ..., cuts: _Optional[_Iterable[_Union[Cut, _Mapping]]] = ..., by_use: bool = ..., policy: _Optional[_Union[ScalingPolicy, _Mapping]] = ..., keeping: _Optional[_Union[KeepingPolicy, _Mapping]] = ..., purpose: _Optional[_Union[TopicPurpose, str]] = ..., source: _Optional[str] = ..., partitions: _Optional[int] = ..., kafka_settings: _Optional[_Mapping[str, str]] = ..., exact_retention: bool = ..., lost_tails: _Optional[_Iterable[_Union[LostTail, _Mapping]]] = ..., tiering: _Optional[_Union[TieringPolicy, _Mapping]] = ..., placement: _Optional[_Union[PlacementPolicy, _Mapping]] = ..., restoring: _Optional[str] = ..., geo: _Optional[_Union[GeoPolicy, _Mapping]] = ..., link: _Optional[_Union[TopicLink, _Mapping]] = ..., created_by: _Optional[str] = ..., exclusive_epoch: _Optional[int] = ..., exclusive: bool = ..., used_by_pulsar: bool = ..., is_partitioned: bool = ..., has_pulsar_keys: bool = ..., has_kafka_placement: bool = ..., restored_from: _Optional[_Iterable[str]] = ..., hidden_from_patterns: bool = ..., former_shards: _Optional[_Iterable[_Union[FormerShard, _Mapping]]] = ..., replication_factor: _Optional[int] = ...) -> None: ...
 
 class FormerShard(_message.Message):
     __slots__ = ("former_id", "end_offset", "shard_id", "shift")

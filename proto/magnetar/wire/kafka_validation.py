@@ -142,21 +142,6 @@ def check_records(
         raise RecordsRejected("a compacted topic accepts only records with a key", rejected)
 
 
-def has_key(data: bytes, count: int) -> Generator[None, None, bool]:
-    """Returns whether one of the first `count` validated records has a key. It yields like `scan_records`."""
-    at = 0
-    for index in range(count):
-        size, at = _length(data, at)
-        _, offset_at = _varint(data, at + 1, _LONG_BITS)
-        _, key_at = _varint(data, offset_at, _INT_BITS)
-        if not data[key_at] & 1:
-            return True
-        at += size
-        if index % SLICE == SLICE - 1:
-            yield
-    return False
-
-
 def _scan_run(data: bytes, at: int, first: int, stop: int, largest: int) -> tuple[int, int, int] | None:
     """Checks a *run*: consecutive records without headers, in which each field has the same size throughout.
 

@@ -67,7 +67,6 @@ from magnetar.broker_api.api import Administration, BrokerApi, ProtocolHandler
 from magnetar.broker_api.consuming import Consuming
 from magnetar.broker_api.groups import GroupHooks, GroupServices
 from magnetar.broker_api.idempotency import IdempotencyKeys
-from magnetar.broker_api.key_reservations import KeyReservations
 from magnetar.broker_api.lookup import Lookup
 from magnetar.broker_api.publishing import Publishing
 from magnetar.broker_api.schemas import TopicSchemas
@@ -368,9 +367,6 @@ class Broker:
             remembers_finished=self._knows_finished,
         )
 
-    def _reserves_keys(self) -> bool:
-        return bool(self.settings.pulsar_listen) and SAFE_DEFAULTS in self.features
-
     def _knows_finished(self) -> bool:
         return SAFE_DEFAULTS in self.features
 
@@ -629,7 +625,6 @@ class Broker:
             budget=self.budget,
             sizes=self.sizes,
             idempotency=keys,
-            key_reservations=KeyReservations(self.topics, self.tasks, self._reserves_keys),
         )
         limits, geo = LimitAdmin(self.topics.limits), self.geo
         self._local_calls = LocalCalls()

@@ -12,7 +12,6 @@ import itertools
 from magnetar.auth.authorizer import AccessView
 from magnetar.broker_api.admission import Admission
 from magnetar.broker_api.idempotency import IdempotencyKeys
-from magnetar.broker_api.key_reservations import KeyReservations
 from magnetar.broker_api.lookup import Client, Lookup
 from magnetar.broker_api.size_limits import SizeLimits
 from magnetar.catalog.errors import checked_name, topic_name
@@ -28,7 +27,9 @@ from magnetar.shard.scheduling.scheduler_task import PRODUCER_PREFIX, SchedulerT
 from magnetar.shard.shard import ServedShard, check_tag, fenced
 from magnetar.v1 import broker_pb2, common_pb2
 from magnetar.wire.batch import (
+    KAFKA_HASH,
     KEY_HASH,
+    PULSAR,
     BatchBody,
     BatchHeader,
     MalformedBatch,
@@ -47,7 +48,6 @@ class Publishing:
 
     Attributes:
         idempotency: Admits a new batch that has idempotency keys, after `admit` and directly before it is appended.
-        key_reservations: Admits a batch that has keys. `check_batch` calls it for batches of the native format.
         next_opening: Returns a number that orders the requests to open producers and consumers on this broker.
     """
 
@@ -59,10 +59,8 @@ class Publishing:
         budget: ByteBudget,
         sizes: SizeLimits,
         idempotency: IdempotencyKeys,
-        key_reservations: KeyReservations,
     ) -> None:
         self.idempotency = idempotency
-        self.key_reservations = key_reservations
         self._lookup, self._topics, self._access = lookup, topics, access
         self._budget = budget
         self.sizes = sizes
@@ -138,7 +136,7 @@ class Publishing:
     def check_batch(
         self, shard: ServedShard, header: BatchHeader, data: bytes, is_scheduler: bool = False
     ) -> RpcError | None:
-        """Returns why the shard refuses this batch of the native format, or None."""
+        """Returns why the shard can never store this batch of the native format, or None."""
         if header.first_sequence <= header.previous:
             return malformed(
                 "the batch's sequence numbers overlap those of the producer's previous batch "
@@ -160,11 +158,14 @@ class Publishing:
                     f"(bytes=`{header.length}` uncompressed=`{header.body_size}` messages=`{header.count}` "
                     f"max=`{limit}`)",
                 )
-        if shard.log.keeping.compaction is not None and (keyless := _check_keys(shard.topic, header, data)):
-            return keyless
-        if header.keyed and not is_scheduler:
-            return self.key_reservations.admit_batch(shard.topic, header, data)
-        return None
+        if (
+            not shard.has_native_keys
+            and header.keyed
+            and not extension_of(data, PULSAR)
+            and extension_of(data, KEY_HASH) in (b"", KAFKA_HASH)
+        ):
+            shard.has_native_keys = True
+        return None if shard.log.keeping.compaction is None else _check_keys(shard.topic, header, data)
 
     def check_older_client(self, shard: ServedShard, header: BatchHeader, data: bytes) -> RpcError | None:
         """Returns why the shard cannot store this batch of a client that places all keys by their slots, or None."""

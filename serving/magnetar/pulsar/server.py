@@ -20,6 +20,7 @@ from magnetar.pulsar.consumers.session import Consumers
 from magnetar.pulsar.network.connection import Connection, Shared
 from magnetar.pulsar.network.metrics import PulsarMetrics
 from magnetar.pulsar.network.relay import Relay
+from magnetar.pulsar.producers.mixed_keys import key_notices
 from magnetar.pulsar.producers.session import Producers
 from magnetar.pulsar.protocol.client import Handlers, PulsarClient
 from magnetar.pulsar.protocol.errors import NO_TRANSACTIONS, Refusal
@@ -63,6 +64,7 @@ class PulsarServer:
         self._metrics.connections.set_function(lambda: len(self._connections))
         self._parts: list[Callable[[PulsarClient], Handlers]] = []
         self._ports: list[ClientPort] = []
+        self._key_notices: Callable[[], list[str]] = list
 
     async def listen(self, broker: BrokerApi, registration: BrokerRegistration) -> BrokerRegistration:
         """Binds the ports, and adds the advertised address to the registration. Raises ListenError."""
@@ -107,6 +109,7 @@ class PulsarServer:
     def _assemble(self, broker: BrokerApi) -> None:
         topics, schemas = Topics(broker), Schemas(broker)
         producers = Producers(broker, topics, schemas)
+        self._key_notices = partial(key_notices, broker)
         self._metrics.producers.set_function(lambda: len(producers.live))
         self._parts = [
             topics.handlers,
@@ -128,7 +131,7 @@ class PulsarServer:
         log.info("serving Pulsar clients", port=self.port)
 
     def notices(self) -> list[str]:
-        return self._limits.notices(asyncio.get_running_loop().time()) if self._ports else []
+        return [*self._limits.notices(asyncio.get_running_loop().time()), *self._key_notices()] if self._ports else []
 
     async def stop(self) -> None:
         for port in self._ports:

@@ -147,6 +147,7 @@ class ServedShard(SubscribedShard):
         work: What features have attached to the shard.
         incoming: The replicated batches that are being stored.
         sole_producer: The producer that keeps all others from opening the shard, until it closes.
+        has_native_keys: Whether a native producer has published keys since the shard was opened.
         on_settle: Callbacks that are called with a transaction's tag before its outcome is stored.
     """
 
@@ -174,6 +175,7 @@ class ServedShard(SubscribedShard):
         self.delivered_bytes = self.delivered_messages = self.deliveries = 0
         self.slot_sample = SlotSample()
         self.sole_producer: ProducerPort | None = None
+        self.has_native_keys = False
         self._readers = 0
         self.reader_tasks: dict[DispatchTask, None] = {}
         self.used_at = self.taken_at = self.opened_at = asyncio.get_running_loop().time()

@@ -3,9 +3,6 @@
 Each partition has a producer that resends what was not confirmed, and relies on deduplication. A stream and a queue
 acknowledge whole batches and parts of them, and ask for redeliveries. With `filters`, one of them has a filter, and
 with `seeks`, one of them seeks.
-
-The brokers have no `pulsar_listen`, so they reserve no keys, and these producers share the topic with native ones. Each
-key belongs to one producer and one partition.
 """
 
 import asyncio

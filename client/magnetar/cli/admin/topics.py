@@ -116,12 +116,14 @@ def share(
     server: ServerOption = DEFAULT_SERVER,
     timeout: TimeoutOption = DEFAULT_TIMEOUT_S,
 ) -> None:
-    """Releases a topic from its exclusive producer, and lets another kind of client send its keys."""
+    """Lets all producers publish to a topic that an exclusive producer has taken."""
     was_exclusive = run_with_client(server, timeout, lambda client: client.admin.topics.share(topic, dry_run=dry_run))
     if output is Output.json:
         emit_json({"topic": topic, "was_exclusive": was_exclusive, "dry_run": dry_run})
-    else:
+    elif was_exclusive:
         note(f"{topic} {'would accept' if dry_run else 'now accepts'} all producers")
+    else:
+        note(f"{topic} already accepts all producers")
 
 
 @app.command("list")

@@ -16,6 +16,7 @@ A key hashes to one of 65,536 *slots*, and the topic's *layout* assigns a range 
 """
 
 import asyncio
+import logging
 import os
 import random
 from array import array
@@ -66,6 +67,8 @@ RESPONSES_S_MAX = 0.3
 After that its batches move to the new shards. The new shards do not store a batch again if the old shard has stored it,
 but the client does not learn the offsets of such a batch.
 """
+
+log = logging.getLogger("magnetar.client")
 
 
 class Router:
@@ -155,6 +158,7 @@ class Router:
         """Whether an earlier producer with this name has opened the topic's schedule."""
         self._unlisten: Callable[[], None] | None = None
         self._fatal_error: MagnetarError | None = None
+        self._has_warned_of_keys = False
         self._has_ended = False
         """Whether the producer has stopped sending for good.
 
@@ -582,6 +586,16 @@ class Router:
                     self._end_numbered(batch.error)
         if self._queue and batches:
             self._admit()
+
+    def sends_keys(self) -> None:
+        """Called for each batch that has keys."""
+        if self._layout.has_pulsar_keys and not self.key_hash and not self._has_warned_of_keys:
+            self._has_warned_of_keys = True
+            log.warning(
+                "Pulsar's clients also publish keys to this topic, and choose other partitions for them, so a key that "
+                "both publish loses its order: pass key_hash= with the hash that they use (topic=`%s`)",
+                self._topic,
+            )
 
     def replaced(self, batch: Batch, parts: Sequence[Batch]) -> None:
         self.pending += sum(part.size for part in parts) - batch.size

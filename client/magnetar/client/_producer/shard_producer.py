@@ -68,6 +68,9 @@ class ShardProducerOwner(Protocol):
     def remembers(self, sequence: int) -> bool:
         """Returns whether some shard has recently stored a message with this sequence number."""
 
+    def sends_keys(self) -> None:
+        """Reports that a batch has keys."""
+
     def shard_lost(self) -> None:
         """Reports that a shard producer lost its handle."""
 
@@ -185,6 +188,8 @@ class ShardProducer(ShardLink[ProduceStream]):
 
     def _encode(self, batch: Batch, previous: int) -> None:
         producer = self._producer
+        if batch.keys:
+            producer.sends_keys()
         batch.encode(
             producer_id=producer.producer_id,
             epoch=producer.epoch,

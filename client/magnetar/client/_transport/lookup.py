@@ -77,6 +77,7 @@ class Layout:
     batch_bytes_max: int = 0
     message_bytes_max: int = 0
     has_partitions: bool = False
+    has_pulsar_keys: bool = False
     partition_shards: tuple[int, ...] = ()
     key_partitions: int = 0
     knows_finished: bool = True
@@ -106,6 +107,7 @@ class Layout:
             batch_bytes_max=layout.batch_bytes_max,
             message_bytes_max=layout.message_bytes_max,
             has_partitions=layout.has_partitions,
+            has_pulsar_keys=layout.has_pulsar_keys,
             partition_shards=tuple(layout.partition_shards),
             key_partitions=layout.key_partitions,
             knows_finished=layout.knows_finished,

@@ -77,14 +77,6 @@ class TopicPurpose(Enum):
     SCHEDULE = 2
 
 
-class KeySenders(Enum):
-    """The two groups of producers that choose different partitions for a key."""
-
-    PULSAR = 1
-    """Pulsar's clients, and native producers that use one of their hashes."""
-    OTHERS = 2
-
-
 class QuotaAction(Enum):
     """What happens while a subscription's unacknowledged backlog in a shard exceeds the quota."""
 
@@ -779,7 +771,7 @@ class TopicRecord:
         created_by: The principal that created the topic, if that principal had a topic limit at the time.
         lost_tails: The accepted losses in the topic's partitions, oldest first (see `restored_ends.py`).
         used_by_pulsar: Whether Pulsar's clients have published or subscribed, which rules out geo-replication.
-        key_senders: The only producers that may send messages with keys while the topic has several shards.
+        has_pulsar_keys: Whether Pulsar's producers have divided keys among the partitions, by their own hashes.
         has_kafka_placement: Whether native producers choose a key's partition as Kafka's Java client does.
         replication_factor: The number of replicas that a Kafka client has requested, or 0. It is only reported.
         is_partitioned: Whether Pulsar's clients see partitions even while the topic has only one.
@@ -811,7 +803,7 @@ class TopicRecord:
     lost_tails: tuple[LostTail, ...] = ()
     used_by_pulsar: bool = False
     is_partitioned: bool = False
-    key_senders: KeySenders | None = None
+    has_pulsar_keys: bool = False
     has_kafka_placement: bool = False
     restored_from: tuple[str, ...] = ()
     hidden_from_patterns: bool = False

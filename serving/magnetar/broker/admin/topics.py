@@ -112,8 +112,7 @@ class TopicAdmin:
 
     @rpc("ShareTopic", needs=Rule.ADMIN, changes=Changes.AUDITED)
     async def share(self, request: pb.ShareTopicRequest, _context: Context) -> pb.ShareTopicResponse:
-        change = await self._topics.exclusivity.share(topic := topic_name(request.topic), request.newest_known)
-        self._topics.written(await self._topics.change(topic, lambda record: replace(record, key_senders=None)))
+        change = await self._topics.exclusivity.share(topic_name(request.topic), request.newest_known)
         return pb.ShareTopicResponse(epoch=change.epoch, outdated=change.is_outdated)
 
     async def _or_unused(self, create: Creation[T], create_unused: Creation[T], topic: str, shards: int) -> T:

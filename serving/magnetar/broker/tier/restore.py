@@ -106,7 +106,7 @@ def restoring_topic(
         restoring=source,
         used_by_pulsar=old.used_by_pulsar,
         is_partitioned=old.is_partitioned,
-        key_senders=old.key_senders,
+        has_pulsar_keys=old.has_pulsar_keys,
         has_kafka_placement=old.has_kafka_placement,
         replication_factor=old.replication_factor,
     )

@@ -368,6 +368,7 @@ class Resolver:
             requires_keys=rules_of(record, self._topics.policies.known).compaction is not None,
             knows_finished=self._knows_finished(),
             has_partitions=bool(record.partitions),
+            has_pulsar_keys=record.has_pulsar_keys,
             key_partitions=key_partitions(record),
             partition_shards=partition_shards(record) if record.partitions else (),
             batch_bytes_max=size_bytes_max,

@@ -146,7 +146,7 @@ def _united(records: Sequence[TopicRecord]) -> TopicRecord:
         partitions=last.partitions,
         used_by_pulsar=last.used_by_pulsar,
         is_partitioned=last.is_partitioned,
-        key_senders=last.key_senders,
+        has_pulsar_keys=last.has_pulsar_keys,
         has_kafka_placement=last.has_kafka_placement,
     )
 

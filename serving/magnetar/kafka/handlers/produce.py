@@ -35,7 +35,6 @@ from magnetar.kafka.partitions.transactional import TransactionalBatches, verify
 from magnetar.kafka.partitions.validation import BatchValidator
 from magnetar.kafka.protocol.apis import ApiKey, Handlers, KafkaConnection, KafkaRequest, Message, Response
 from magnetar.kafka.protocol.errors import ErrorCode
-from magnetar.metadata.model.records import KeySenders
 from magnetar.node.authorization import Resource, Rule
 from magnetar.node.rpc import RpcError
 from magnetar.rpc.message_sizes import LARGE_BATCH_BYTES
@@ -163,7 +162,7 @@ class ProduceRequests:
                 size_bytes_max = await self._topic_limit(producer, batch_bytes)
             needs_keys = self._follow_topic(producer)
             if batch_bytes <= size_bytes_max:
-                await self._validate(connection, producer, batch, needs_keys=needs_keys)
+                await self._validator.validate(batch, connection.host, producer.rules, needs_keys=needs_keys)
             is_large = LARGE_BATCH_BYTES < batch_bytes <= size_bytes_max
             permit = None if is_large else self._check(producer, batch_bytes)
             permit = permit or await self._wait(connection, producer, batch_bytes, due_s, is_large=is_large)
@@ -318,21 +317,6 @@ class ProduceRequests:
         return shards[producer.partition]
 
     # --- storing ---
-
-    async def _validate(
-        self, connection: KafkaConnection, producer: PartitionProducer, batch: ProducedBatch, *, needs_keys: bool
-    ) -> None:
-        """Sets `batch.problem` if the records are invalid, or have keys that the topic reserves for Pulsar."""
-        reservations, senders, searched = self._publishing.key_reservations, KeySenders.OTHERS, 0
-        topic = "" if producer.opening is None else producer.opening.shard.topic
-        if topic and reservations.must_admit(topic, senders):
-            # Until a key would be refused, one record is enough. A topic without keys would pay for a full search.
-            searched = 1 if reservations.refusal(topic, senders) is None else batch.header.count
-        await self._validator.validate(
-            batch, connection.host, producer.rules, needs_keys=needs_keys, key_search=searched
-        )
-        if batch.has_key and batch.problem is None and (refused := reservations.admit(topic, senders)) is not None:
-            batch.problem = ErrorCode.INVALID_RECORD, refused.message
 
     def _follow_topic(self, producer: PartitionProducer) -> bool:
         """Gives the producer its topic's latest known settings, and returns whether the topic is compacted."""

@@ -48,7 +48,6 @@ class ProducedBatch:
     Attributes:
         checksum: The checksum with which the client sent the batch.
         problem: The error for a batch whose records failed validation.
-        has_key: Whether validation has looked for a key and found one.
         retries: The producer's list of failed batches, to which this batch is added if it fails. It is None for a batch
             with sequence numbers.
         sender: The producer of a transactional batch, and otherwise None.
@@ -63,7 +62,6 @@ class ProducedBatch:
         "_on_response",
         "checksum",
         "follows_abort",
-        "has_key",
         "has_response",
         "header",
         "invalid_records",
@@ -94,7 +92,7 @@ class ProducedBatch:
         self.sender: TransactionalProducer | None = None
         self.not_admitted: tuple[ErrorCode, str] | None = None
         self.tag = b""
-        self.follows_abort = self.has_key = False
+        self.follows_abort = False
         self.unverified_offset = NO_OFFSET
         self.response: Message = {
             "index": index,

@@ -18,7 +18,7 @@ from magnetar.rpc.message_sizes import ORDINARY_BODY_BYTES
 from magnetar.wire.batch import COUNT_MAX, MalformedBatch
 from magnetar.wire.kafka_compression import RecordsTooLarge, decompress_records
 from magnetar.wire.kafka_records import RECORDS_HEADER_SIZE, MalformedRecords, with_max_timestamp
-from magnetar.wire.kafka_validation import RecordsRejected, TimestampsRejected, check_records, has_key, scan_records
+from magnetar.wire.kafka_validation import RecordsRejected, TimestampsRejected, check_records, scan_records
 
 BODY_BYTES_MAX = ORDINARY_BODY_BYTES
 """The limit on decompressed records, which consumers of all versions must be able to decompress."""
@@ -46,15 +46,10 @@ class BatchValidator:
         self._large = FairSemaphore(LARGE_AT_ONCE)
         self._unyielded_bytes = 0
 
-    async def validate(
-        self, batch: ProducedBatch, host: str, rules: BatchRules, *, needs_keys: bool = False, key_search: int = 0
-    ) -> None:
+    async def validate(self, batch: ProducedBatch, host: str, rules: BatchRules, *, needs_keys: bool = False) -> None:
         """Sets `batch.problem` if the records are invalid, and otherwise corrects the header's maximum timestamp.
 
         Some clients leave the maximum timestamp unset and rely on the broker to fill it in.
-
-        Args:
-            key_search: The number of records in which to look for a key, in order to set `batch.has_key`.
         """
         header = batch.header
         if header.count > COUNT_MAX:
@@ -64,8 +59,6 @@ class BatchValidator:
         if (allowed := _allowed_timestamps(rules)) is not _TIMESTAMPS or needs_keys:
             first_ms = header.first_timestamp
             check = partial(check_records, first_timestamp=first_ms, needs_keys=needs_keys, timestamps=allowed)
-        if key_search:
-            check = partial(_search_key, batch, key_search, check)
         try:
             if header.codec:
                 delta = await self._scan_compressed(header.codec, data, header.count, check, host)
@@ -119,12 +112,6 @@ class BatchValidator:
             for _ in check(records, count):
                 await asyncio.sleep(0)
         return largest_delta
-
-
-def _search_key(batch: ProducedBatch, searched: int, check: _Check, records: bytes, count: int) -> Iterator[None]:
-    if check is not None:
-        yield from check(records, count)
-    batch.has_key = yield from has_key(records, min(searched, count))
 
 
 def _allowed_timestamps(rules: BatchRules) -> range:

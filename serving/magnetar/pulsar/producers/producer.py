@@ -21,6 +21,7 @@ from magnetar.broker_api.api import BrokerApi
 from magnetar.catalog.policy import policy_of
 from magnetar.node.rpc import RpcError, unavailable
 from magnetar.pulsar.ids import ledger_id, whole_entry
+from magnetar.pulsar.producers import mixed_keys
 from magnetar.pulsar.producers.chunks import HeldBytes, HeldSends
 from magnetar.pulsar.protocol.client import NO_REQUEST, PulsarClient
 from magnetar.pulsar.protocol.errors import Refusal
@@ -100,6 +101,7 @@ class Producer:
         self.failure: RpcError | None = None
         self.on_close: list[Callable[[], None]] = []
         self._broker, self._record = broker, partition.record
+        self._marks_keys = mixed_keys.needs_mark(partition.record)
         self._ledger = ledger_id(shard.log.record)
         self._mark_ids = mark_ids(self.producer_id)
         self._marks = NO_SEQUENCE, NO_SEQUENCE
@@ -145,6 +147,9 @@ class Producer:
     def append(self, send: pb.Send, incoming: Incoming, permit: Permit) -> None:
         """Passes a Send to the log, unless it is a duplicate or must wait. Raises Refusal if it can never be stored."""
         self._waiting.append(waiting := _Waiting(send))
+        if self._marks_keys and incoming.columns.keys:
+            self._marks_keys = False
+            self.client.hold(mixed_keys.mark(self._broker, self.shard.topic))
         if incoming.chunk is None and not self._held:
             self._store([(waiting, incoming)], permit)
         elif not self._held.add(waiting, incoming):
